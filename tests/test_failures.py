@@ -101,6 +101,20 @@ def test_numbers_that_keras_puts_into_names_are_no_setting():
     np.testing.assert_allclose(model.get_weights(), [1.2, 0.2], rtol=1e-6)
 
 
+@on_ranks(Layout(2, 1, "mpi"))
+def test_weights_that_differ_in_their_last_number_become_those_of_rank_0():
+    strategy, num_classes = tfdist.HierarchicalStrategy(), 1025  # their bytes are no multiple of 8
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(num_classes)])
+        model.compile(keras.optimizers.SGD(0.0), "mse")
+    targets, bias = np.zeros((len(Y), num_classes)), model.layers[0].bias
+    model.fit(Y, targets, verbose=0)
+    if strategy.is_chief:
+        bias.assign(np.eye(num_classes, dtype="float32")[-1])
+    model.fit(Y, targets, verbose=0)
+    assert bias.numpy()[-1] == 1
+
+
 @on_ranks(*BOTH)
 def test_refusals_with_two_ranks():
     strategy = tfdist.HierarchicalStrategy()

@@ -17,7 +17,7 @@ from tfdist._extended.datasets.iterator import distributed_spec, RankIterator, R
 from tfdist._extended.datasets.mended import mended
 from tfdist._extended.datasets.own_data import has_own_parts, is_own, own_files, own_rows, OwnInput, OwnParts, warn_of_same_data
 from tfdist._extended.datasets.plan import InputPlan
-from tfdist._keras.running.calls import current_call, is_trained_on, reads_generator
+from tfdist._keras.running.calls import current_call, forbids_reading_ahead, is_trained_on
 from tfdist.inputs.sharing import reason_in_words
 from tfdist.ranks.notice import notice
 
@@ -53,7 +53,7 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: Any, ranks: AllRanks)
         own = own_files(dataset, world) if policy == _POLICY.FILE else dataset
         return RankDataset(OwnInput(own_rows(own, world.num_local), ranks), strategy)
     dataset = mended(dataset, world.rank) if world.has_others else dataset
-    reads_ahead, shares = world.size == 1 or not reads_generator(call), policy != _POLICY.DATA
+    reads_ahead, shares = world.size == 1 or not forbids_reading_ahead(call), policy != _POLICY.DATA
     plan = InputPlan(dataset, world, reads_ahead=reads_ahead, shares=shares, check=strategy.check_input, is_whole=is_whole)
     # And not what Keras made of arrays, nor what each `evaluate` would tell again.
     is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)

@@ -106,5 +106,5 @@ def _mark(variable: Any, before: int, *, is_thorough: bool) -> int:
     mark = zlib.crc32(numbers[:_COMPARED].tobytes(), before)
     if is_thorough and numbers.size > _COMPARED:
         whole = numbers.view(np.uint8)[: numbers.nbytes // 8 * 8].view(np.uint64)
-        mark = zlib.crc32(np.add.reduce(whole).tobytes(), mark)
+        mark = zlib.crc32(np.add.reduce(whole).tobytes() + numbers.view(np.uint8)[whole.nbytes :].tobytes(), mark)
     return mark

@@ -106,11 +106,12 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
     def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
         step = self._distribute_strategy.extended.ranks.step
         own_copy = self._aggregation == tf.VariableAggregation.NONE and self.dtype.is_floating
+        if step is None or not own_copy or self.tfdist_slot_of is not None:
+            return super()._update_replica(update_fn, value, **kwargs)
         # Of ranks that step apart, a teacher follows its own student, though its weights look as if an optimizer changed them.
         # A number that a step keeps in a `tf.Variable` is trainable too, unless its writer says otherwise.
-        may_differ = step is not None and (step.is_apart or not self.trainable or self.shape.rank == 0)
-        may_differ = may_differ or (not self._distribute_strategy.pipelined and _is_drawn(value))
-        if step is not None and own_copy and self.tfdist_slot_of is None and may_differ:
+        may_differ = step.is_apart or not self.trainable or self.shape.rank == 0
+        if may_differ or (not self._distribute_strategy.pipelined and _is_drawn(value)):
             step.written.setdefault(id(self), self)
             if step.is_apart and not self.trainable:  # no other rank's rows come in place of its own
                 return _update_with_rows(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)

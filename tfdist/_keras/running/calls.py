@@ -174,7 +174,7 @@ def passes_whole_batch(call: Call | None) -> bool:
     return KERAS_3 and call is not None and call.method.endswith("_on_batch")
 
 
-def reads_generator(call: Call | None) -> bool:
+def forbids_reading_ahead(call: Call | None) -> bool:
     """Whether a call was given a Python generator, which yields each batch once.
 
     Or a `PyDataset` that is read on in the next epoch: between two, its workers rest, and must not be asked.

@@ -9,7 +9,7 @@ from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
 from tfdist._keras.running.between_steps import BetweenSteps
-from tfdist._keras.running.calls import current_call, note_epochs, reads_generator
+from tfdist._keras.running.calls import current_call, forbids_reading_ahead, note_epochs
 from tfdist._keras.running.fits import Place, running_fit
 from tfdist._keras.running.own_rows import with_own_rows
 from tfdist._keras.running.steps import repeat_steps
@@ -76,7 +76,7 @@ class Epochs(BetweenSteps, trainer.TFEpochIterator):
         if call is not None:
             repeat_steps(call.model)
         for step in self.telling(self._from_place(super()._enumerate_iterator())):
-            if self.steps_per_execution == 1 and hasattr(self.iterator, "read_ahead") and not reads_generator(call):
+            if self.steps_per_execution == 1 and hasattr(self.iterator, "read_ahead") and not forbids_reading_ahead(call):
                 self.iterator.read_ahead()
             yield step
 
