@@ -69,3 +69,8 @@ def test_nobody_waits_for_the_tuner_of_tf_data_unless_asked(asked):
     dataset = tf.data.Dataset.range(8).batch(4).with_options(options)
     iterator = iter(HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(dataset))
     assert iterator._iterator._dataset.options().autotune.enabled is asked
+
+
+def test_all_epochs_read_one_dataset_since_tf_data_optimizes_each_new_one():
+    batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(8).batch(4))
+    assert iter(batches)._iterator._dataset is iter(batches)._iterator._dataset

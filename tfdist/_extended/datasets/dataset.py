@@ -57,17 +57,11 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: Any, ranks: AllRanks)
     plan = InputPlan(dataset, world, reads_ahead=reads_ahead, shares=shares, check=strategy.check_input, is_whole=is_whole)
     # And not what Keras made of arrays, nor what each `evaluate` would tell again.
     is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
-    if (
-        world.size > 1
-        and world.rank == 0
-        and not is_whole
-        and plan.sharing.reasons
-        and plan.sharing.is_mapped_by_all
-        and is_of_user
-    ):
+    tells = world.size > 1 and world.rank == 0
+    if tells and not is_whole and plan.sharing.reasons and plan.sharing.is_mapped_by_all and is_of_user:
         line = "Each rank maps all rows of the data, since %s. strategy.explain_input(dataset) says more."
         notice(_log, line, reason_in_words(plan.sharing.reasons[0]))
-    if world.size > 1 and world.rank == 0 and is_trained_on(call) and plan.may_differ:
+    if tells and is_trained_on(call) and plan.may_differ:
         notice(_log, 'Ranks must read the same rows, and cannot compare those of this Python data: try check_input="every" once.')
     return RankDataset(plan, strategy)
 
@@ -87,7 +81,8 @@ class RankDataset(input_lib.DistributedDataset):
     """
 
     def __init__(self, plan: Any, strategy: Any) -> None:
-        self._plan, self._dataset, self._strategy = plan, without_tuner(plan.dataset), strategy
+        self._plan, self._planned, self._strategy = plan, plan.dataset, strategy
+        self._dataset = without_tuner(self._planned)  # once: tf.data optimizes each new dataset when it is first read
         self.is_own = getattr(plan, "is_own", False)
         self.iterators_made = 0
 
@@ -106,7 +101,8 @@ class RankDataset(input_lib.DistributedDataset):
         if self._plan.elements == "marked parts" and self._plan.whole is not None:
             self._strategy.extended.ranks.dataset = self._plan.whole
         with tf.device("CPU:0"):
-            dataset = without_tuner(self._plan.dataset)  # clients have others in each round
+            planned = self._plan.dataset  # clients have others in each round
+            dataset = self._dataset if planned is self._planned else without_tuner(planned)
             if tf.executing_eagerly():
                 catch_up(dataset)
             return RankIterator(iter(dataset), self._strategy, self._plan.elements, getattr(self._plan, "padding", ()))
