@@ -6,9 +6,11 @@ version = release = tfdist.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 exclude_patterns = ["_build"]
 html_theme = "furo"
+html_show_copyright = False
 html_static_path = ["_static"]
 html_css_files = ["readable.css"]
 myst_heading_anchors = 3
+default_role = "literal"  # docstrings mark code as Markdown does
 autodoc_member_order = "bysource"
 autodoc_mock_imports: list[str] = []
 
@@ -19,7 +21,7 @@ def _fences(app, what, name, obj, options, lines):
     for line in lines:
         if line.strip() == "```":
             inside = not inside
-            result += ["::", ""] if inside else [""]
+            result += [".. code-block:: text", ""] if inside else [""]
         else:
             result.append(f"    {line}" if inside else line)
     lines[:] = result
