@@ -1,12 +1,18 @@
 #!/usr/bin/env bash
 # Builds docker/Dockerfile without a container engine, on a bare Debian, trains inside, and lets two containers train as two hosts.
 #
-#   tools/image_test.sh [NAME]
+#   tools/image_test.sh [--packages] [NAME]
 #
 # About 8 minutes. Says why and skips where it cannot be done. The image is kept as NAME, localhost/tfdist unless given.
 # On the same Debian, the image takes Horovod's wheel from this machine's cache; with an empty XDG_CACHE_HOME it builds its own.
+# With --packages, only the stage is built that installs packages; a later run finds its layers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+only_packages=false
+if [ "${1:-}" = --packages ]; then
+    only_packages=true
+    shift
+fi
 name=${1:-localhost/tfdist}
 
 base=$(tools/debian_base.sh) || { [ $? = 3 ] && exit 0 || exit 1; }
@@ -16,8 +22,10 @@ if grep -qs 'VERSION_CODENAME=bookworm' /etc/os-release; then
     mkdir -p "$cache"
     volumes=(--volume "$cache:/build/cache/tfdist")
 fi
-buildah build "${volumes[@]}" --isolation chroot --format docker --layers --force-rm --build-arg "BASE_IMAGE=$base" \
-    --build-arg "REVISION=$(git rev-parse --short HEAD 2> /dev/null || echo unknown)" -f docker/Dockerfile -t "$name" .
+build=(buildah build "${volumes[@]}" --isolation chroot --format docker --layers --force-rm --build-arg "BASE_IMAGE=$base"
+    --build-arg "REVISION=$(git rev-parse --short HEAD 2> /dev/null || echo unknown)" -f docker/Dockerfile)
+if $only_packages; then exec "${build[@]}" --quiet --target build .; fi
+"${build[@]}" -t "$name" .
 
 container=$(buildah from "$name")
 trap 'buildah rm "$container" > /dev/null' EXIT
