@@ -7,6 +7,7 @@ test of several ranks of each family, which `make test-quick` runs beside the pu
 import importlib.metadata
 import os
 import shutil
+import signal
 import tempfile
 
 from tests.harness import Layout
@@ -112,6 +113,8 @@ def pytest_collection_modifyitems(items):
 
 def pytest_configure(config):
     collect_seldom()
+    # What a script starts with `&` ignores Ctrl-C, and so would the ranks that tests send it to.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "pure: touches neither TensorFlow nor Keras")
     config.addinivalue_line("markers", "quick: one test of several ranks of each family")
     config.addinivalue_line("markers", "rest: a change need not wait for it")
