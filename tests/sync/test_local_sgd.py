@@ -84,7 +84,7 @@ def test_rounds_are_those_of_the_rule():
     meetings, meet = [], strategy.extended.ranks.meet_after_steps
     strategy.extended.ranks.meet_after_steps = lambda purpose, rows: meetings.append(purpose()) or meet(purpose, rows)
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
-    parts = [list(range(rank, strategy.topology.num_replicas, strategy.size)) for rank in range(strategy.size)]
+    parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's rows lie side by side
     expected, exchanges = rule(x, y, np.ones((6, 1)), parts, 3, 12, 0.05, 0.9)
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
     assert len(meetings) == exchanges == 3
