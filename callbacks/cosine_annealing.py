@@ -34,12 +34,7 @@ class CosineAnnealing(RateFactor):
     """
 
     def __init__(
-        self,
-        T_0: float,
-        T_mult: float = 1,
-        minimum: float = 0.0,
-        start_epoch: float = 0,
-        momentum_correction: bool = True,
+        self, T_0: float, T_mult: float = 1, minimum: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
     ) -> None:
         super().__init__(momentum_correction)
         check_number("T_0", T_0, lambda t: t > 0, "a number of epochs above 0")

@@ -32,12 +32,7 @@ class PolynomialDecay(RateFactor):
     """
 
     def __init__(
-        self,
-        epochs: float,
-        power: float = 2,
-        end: float = 0.0,
-        start_epoch: float = 0,
-        momentum_correction: bool = True,
+        self, epochs: float, power: float = 2, end: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
     ) -> None:
         super().__init__(momentum_correction)
         check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")

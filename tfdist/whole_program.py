@@ -53,11 +53,10 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     return strategy
 
 
+@functools.cache
 def _stay_after_clear_session() -> None:
     """Sets the strategy again where Keras's `clear_session` begins a new graph, with which TensorFlow forgets it."""
     reset = tf.compat.v1.reset_default_graph
-    if hasattr(reset, "tfdist_wraps"):
-        return
 
     @functools.wraps(reset)
     def reset_and_set_again() -> None:
@@ -66,6 +65,5 @@ def _stay_after_clear_session() -> None:
         if hasattr(current, "distributes_with"):
             tf.distribute.experimental_set_strategy(current)
 
-    reset_and_set_again.tfdist_wraps = reset  # type: ignore[attr-defined]
     for module in (tf.compat.v1, tf.compat.v2.compat.v1):  # Keras 3 finds it in the first, Keras 2 in the second
         module.reset_default_graph = reset_and_set_again

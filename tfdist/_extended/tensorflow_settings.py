@@ -11,6 +11,8 @@ from tensorflow.core.protobuf import config_pb2
 from tensorflow.python.checkpoint import checkpoint
 from tensorflow.python.eager import context
 from tensorflow.python.framework import random_seed
+from tensorflow.python.ops import gen_nn_ops
+from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
 from tfdist._keras.losses.replicas import in_replica, ranks
 from tfdist._keras.saving import is_local, write_and_move
@@ -42,6 +44,7 @@ def set_alike(world: World, control: Control, agreement: Agreement) -> None:
     if world.has_other_replicas:
         keep_order_of_arithmetic()
         draw_by_replica()
+        keep_empty_batches_from_onednn()
     if world.has_others:
         write_checkpoints_whole()
         share_seed(agreement.gather("share a seed", secrets.randbits(31))[0])
@@ -81,6 +84,7 @@ def draw_by_replica() -> None:
     random_seed.get_seed = get_seed
 
 
+@functools.cache
 def write_checkpoints_whole() -> None:
     """Makes a checkpoint's files appear when they are whole; more calls do nothing.
 
@@ -88,8 +92,6 @@ def write_checkpoints_whole() -> None:
     others' unfinished files.
     """
     save = checkpoint.TrackableSaver.save
-    if hasattr(save, "tfdist_wraps"):
-        return
 
     def save_whole(self: Any, file_prefix: Any, *args: Any, **kwargs: Any) -> Any:
         if not is_local(file_prefix) or not tf.executing_eagerly():
@@ -97,5 +99,21 @@ def write_checkpoints_whole() -> None:
         write_and_move(str(file_prefix), lambda path: save(self, path, *args, **kwargs))
         return tf.constant(str(file_prefix))
 
-    save_whole.tfdist_wraps = save  # type: ignore[attr-defined]
     checkpoint.TrackableSaver.save = save_whole
+
+
+@functools.cache
+def keep_empty_batches_from_onednn() -> None:
+    """On a replica without rows, oneDNN's convolutions return a wrong shape, and its gradient of max pooling aborts the process."""
+    for name in ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d") if IsMklEnabled() else ():
+        setattr(gen_nn_ops, name, functools.partial(_with_a_row, getattr(gen_nn_ops, name)))
+
+
+def _with_a_row(op: Any, input: Any, *args: Any, **kwargs: Any) -> Any:
+    """Adds a row of zeros where there is none, and drops its result. Where there are rows, nothing is copied."""
+    if not (in_replica() and tf.is_tensor(input) and input.shape.rank) or input.shape[0] or "GPU" in input.device:
+        return op(input, *args, **kwargs)
+    rows, others = tf.shape(input)[0], input.shape.rank - 1
+    padded = tf.pad(input, tf.maximum(1 - rows, 0) * tf.constant([[0, 1]] + [[0, 0]] * others))
+    found = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)  # or oneDNN would make one op of both
+    return tf.ensure_shape(tf.slice(found, [0] + [0] * others, [rows] + [-1] * others), [input.shape[0], *found.shape[1:]])

@@ -13,11 +13,10 @@ _COUNT = "tfdist_iterated"
 _IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
 
 
+@functools.cache
 def count_iterators() -> None:
     """Lets datasets count from now on how often they were read, also by the user: to look at a batch, or to adapt a layer."""
     make = tf.data.Dataset.__iter__
-    if hasattr(make, "tfdist_wraps"):
-        return
 
     @functools.wraps(make)
     def make_and_count(self: Any) -> Any:
@@ -26,7 +25,6 @@ def count_iterators() -> None:
                 setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
         return make(self)
 
-    make_and_count.tfdist_wraps = make  # type: ignore[attr-defined]
     tf.data.Dataset.__iter__ = make_and_count
 
 
