@@ -4,7 +4,9 @@ import os
 import pathlib
 import subprocess
 import sys
+import sysconfig
 import tarfile
+import venv
 import zipfile
 
 import pytest
@@ -18,6 +20,7 @@ import pathlib, keras, numpy as np, tfdist
 assert pathlib.Path(tfdist.__file__).is_relative_to({site!r}), tfdist.__file__
 assert pathlib.Path(tfdist.callbacks.__file__).is_relative_to({site!r})
 strategy = tfdist.HierarchicalStrategy()
+assert strategy.size == 2
 with strategy.scope():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile(tfdist.optimizers.LARS(0.1), "mse")
@@ -52,19 +55,26 @@ def test_the_wheel_holds_the_packages_and_no_more(built):
         names = archive.namelist()
     assert {"tfdist/py.typed", "tfdist/callbacks/__init__.py", "tfdist/cli/app.py", "tfdist/_keras/models/graph.py"} <= set(names)
     assert {name.partition("/")[0] for name in names} == {"tfdist", f"tfdist-{tfdist.__version__}.dist-info"}
-    sources = {path.relative_to(ROOT).as_posix() for path in (ROOT / "tfdist").rglob("*.py")}
-    assert {name for name in sources if not name.startswith("tfdist/callbacks")} <= set(names)
+    for folder, installed in (("tfdist", "tfdist"), ("callbacks", "tfdist/callbacks")):
+        assert {f"{installed}/{path.relative_to(ROOT / folder)}" for path in (ROOT / folder).rglob("*.py")} <= set(names)
 
 
 def test_the_description_is_fit_to_be_shown(built):
     subprocess.run([sys.executable, "-m", "twine", "check", "--strict", *map(str, built.iterdir())], check=True)
 
 
-def test_the_wheel_works_in_an_empty_folder(built, tmp_path):
-    site, empty = tmp_path / "site", tmp_path / "empty"
+def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
+    home, empty = tmp_path / "environment", tmp_path / "empty"
+    install(next(built.glob("*.whl")), home)
     empty.mkdir()
-    wheel = str(next(built.glob("*.whl")))
-    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(site), wheel], check=True)
-    environ = launch_environ(tmp_path) | {"PYTHONPATH": str(site)}
-    subprocess.run([sys.executable, "-c", PROGRAM.format(site=str(site))], check=True, cwd=empty, env=environ)
-    subprocess.run([sys.executable, "-m", "tfdist.cli.probe"], check=True, cwd=empty, env=environ, stdout=subprocess.DEVNULL)
+    (empty / "train.py").write_text(PROGRAM.format(site=str(home)))
+    environ = launch_environ(tmp_path) | {"PYTHONPATH": ""}
+    subprocess.run([home / "bin" / "tfdist", "run", "-np", "2", "train.py"], check=True, cwd=empty, env=environ)
+
+
+def install(wheel, home):
+    """Makes an environment with the wheel. Tests have no network: it borrows TensorFlow, but not the hook that finds this clone."""
+    venv.create(home, symlinks=True)
+    subprocess.run([sys.executable, "-m", "pip", "--python", home, "install", "--quiet", "--no-deps", wheel], check=True)
+    site = pathlib.Path(sysconfig.get_path("purelib", vars={"base": home}))
+    (site / "borrowed.pth").write_text(sysconfig.get_path("purelib"))

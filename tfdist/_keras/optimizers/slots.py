@@ -64,12 +64,8 @@ def _of_all(optimizer: Any) -> set[int]:
     return {id(unwrap(variable)) for name in _OF_ALL for variable in getattr(optimizer, name, None) or []}
 
 
-def moments(optimizer: Any) -> list[Any]:
-    """The variables in which an optimizer, or those inside it, keep past gradients; empty before the first step."""
-    return [variable for inner in leaves(optimizer) for variable in _moments(inner)]
-
-
 def _moments(inner: Any) -> list[Any]:
+    """The variables in which an optimizer keeps past gradients; empty before the first step."""
     if not KERAS_3 and hasattr(inner, "_slots") and isinstance(inner._slots, dict):  # legacy
         return [slot for slots in inner._slots.values() for slot in slots.values()]
     others = _of_all(inner)
