@@ -44,3 +44,26 @@ def test_each_replica_draws_other_numbers():
     model.fit(np.ones((8, 4)), np.ones((8, 1)), batch_size=4, verbose=0)
     assert len(np.unique(model.drawn.numpy(), axis=0)) == strategy.num_replicas_in_sync
     assert_equal_on_all_ranks(strategy, model.get_weights())
+
+
+class Features(keras.layers.Layer):
+    """Random features: constants, which nobody would compare or broadcast."""
+
+    def build(self, shape):
+        with tf.init_scope():
+            self.of_build, self.of_call = tf.random.normal((1, 8)), None
+
+    def call(self, x):
+        if self.of_call is None and not tf.executing_eagerly():
+            with tf.init_scope():
+                self.of_call = tf.random.normal((1, 8))
+        return x
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_a_layer_draws_once_is_the_same_on_all_ranks():
+    strategy = tfdist.HierarchicalStrategy()
+    eager, traced = Features(), Features()
+    strategy.run(lambda: eager(tf.ones((1, 8))))
+    tf.function(lambda: strategy.run(lambda: traced(tf.ones((1, 8)))))()
+    assert_equal_on_all_ranks(strategy, [each.numpy() for each in (eager.of_build, traced.of_build, traced.of_call)])

@@ -140,6 +140,21 @@ def test_losses_are_those_of_one_process():
         np.testing.assert_allclose(found, [means[start : start + BATCH].mean() for start in range(0, ROWS, BATCH)], rtol=1e-5)
 
 
+@on_ranks(Layout(1, 2))
+def test_a_loss_keeps_the_names_of_its_arguments():
+    class ByName(keras.Sequential):
+        def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=True):
+            return self.loss(p=y_pred, y=y)
+
+    def evaluated():
+        model = ByName([keras.Input((5,)), keras.layers.Dense(3, kernel_initializer=keras.initializers.GlorotUniform(1))])
+        model.compile("sgd", Pairs())
+        model.fit(X, ONE_HOT, batch_size=BATCH, shuffle=False, verbose=0)
+        return {"kernel": model.get_weights()[0], "outside": Pairs()(p=model(X), y=ONE_HOT)}
+
+    assert_same("by name", evaluated)
+
+
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
 def test_the_gradient_of_the_whole_batch_is_clipped():
     for case, make in OPTIMIZERS.items():

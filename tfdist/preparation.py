@@ -42,6 +42,20 @@ class Preparation:
             if elasticity.skips:
                 arguments["epochs"] = arguments.get("initial_epoch", 0)
 
+    def end_fit(self, is_whole: bool) -> None:
+        """Leaves all ranks with the same, unless an error has ended it."""
+        extended, call = self._strategy.extended, current_call()
+        if extended.elasticity is not None:
+            extended.elasticity.has_trained = is_whole
+        if extended.apart is not None:
+            extended.apart.end_fit(is_whole)
+        if is_whole and call is not None:
+            extended.ranks.dataset = None  # its arrays may be large, and strategies live as long as the process
+            if extended.sharding is not None:
+                extended.sharding.gather(call.model.optimizer)
+            if extended.elasticity is None:  # else a rank that is lost now would end a training that is done
+                extended.compare_weights(call.model)
+
     def begin(self, dataset: tf.data.Dataset | None) -> None:
         """Compares the ranks before a dataset is read, and gives all the same weights."""
         call = current_call()

@@ -322,12 +322,4 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     def end_fit(self, is_whole: bool) -> None:
         """Keras's `fit` ends with it, or by an error."""
-        if is_whole:
-            self.extended.ranks.dataset = None  # its arrays may be large, and strategies live as long as the process
-        if self.extended.elasticity is not None:
-            self.extended.elasticity.has_trained = is_whole
-        if self.extended.apart is not None:
-            self.extended.apart.end_fit(is_whole)
-        call = current_call()
-        if self.extended.sharding is not None and is_whole and call is not None:
-            self.extended.sharding.gather(call.model.optimizer)
+        self._preparation.end_fit(is_whole)

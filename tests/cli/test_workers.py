@@ -48,6 +48,15 @@ def start(folder, *words, hosts=()):
     return subprocess.Popen(command, cwd=folder, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
+def test_a_job_that_was_given_no_key_has_one_of_its_own(tmp_path):
+    """Else anybody who reaches its ports could join it, and send what runs as code."""
+    environ = {name: value for name, value in launch_environ(tmp_path).items() if name != "TFDIST_KEY"}
+    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "sh", "-c", "echo $TFDIST_KEY"]
+    jobs = [subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout.split() for _ in range(2)]
+    assert [len(set(keys)) for keys in jobs] == [1, 1]
+    assert jobs[0] != jobs[1]
+
+
 def pids(folder):
     """Of both ranks, once they run."""
     files = [folder / f"{rank}.pid" for rank in range(2)]

@@ -121,8 +121,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     # A step ----------------------------------------------------------------------------------------------------------------
 
-    def begin_epoch(self, model: Any) -> None:
-        """Lets all ranks go on from the same, if a callback has changed something on one of them."""
+    def compare_weights(self, model: Any) -> None:
+        """Lets all ranks go on from the same, if a callback or a step has changed something on one of them."""
         has_just_joined = self.elasticity is not None and self.elasticity.is_arriving
         if self._world.size > 1 and not has_just_joined:
             self.new_variables.compare(model, is_thorough=True)
@@ -206,7 +206,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         else:
             _tell_shapes(value_destination_pairs)
             if step is not None:
-                step.summed_to = places[0]
+                step.summed_to, step.summed = places[0], step.summed | set(map(id, places))
             totals = sum_with_metrics(given, self.ranks)
             if step is not None and step.is_apart:
                 # Of gradients that were added up over steps, nobody knows the rows.

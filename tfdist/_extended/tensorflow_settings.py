@@ -14,7 +14,7 @@ from tensorflow.python.framework import random_seed
 from tensorflow.python.ops import gen_nn_ops
 from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
-from tfdist._keras.losses.replicas import in_replica, ranks
+from tfdist._keras.losses.replicas import in_replica, seed_offset
 from tfdist._keras.saving import is_local, write_and_move
 from tfdist._keras.state.random_states import random_state, set_random_state
 from tfdist.agreement import Agreement
@@ -79,7 +79,7 @@ def draw_by_replica() -> None:
 
     def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
         first, second = original(op_seed)
-        return (first if first is None or not in_replica() else (first + ranks().seed_offset) % 2**31, second)
+        return (first if first is None or not seed_offset() else (first + seed_offset()) % 2**31, second)
 
     random_seed.get_seed = get_seed
 

@@ -2,7 +2,10 @@
 
 import functools
 
+import keras
+
 from tfdist._keras.losses.mended import mend_losses
+from tfdist._keras.losses.replicas import as_one_process
 from tfdist._keras.optimizers.accumulation import mend_optimizers
 from tfdist._keras.optimizers.adoption import mend_nadam
 from tfdist._keras.running.calls import watch_calls
@@ -20,6 +23,8 @@ def mend_keras() -> None:
     download_whole()
     mend_losses()
     mend_predictions()
+    # What a layer draws while it is built, as a constant that nobody would broadcast, must be the same on all ranks.
+    keras.layers.Layer._maybe_build = as_one_process()(keras.layers.Layer._maybe_build)
     if KERAS_3:
         mend_seeds()
         mend_optimizers()

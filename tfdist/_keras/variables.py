@@ -66,8 +66,10 @@ def training_variables_of(model: Any) -> list[Any]:
 
 def more_optimizers(model: Any) -> list[Any]:
     """Those that a model of the user's has besides the one that it was compiled with, as the two of a GAN."""
-    kind = keras.optimizers.Optimizer
-    return [each for each in vars(model).values() if isinstance(each, kind) and each is not getattr(model, "optimizer", None)]
+    given = vars(model).values()
+    groups = [each.values() if isinstance(each, dict) else each if isinstance(each, list | tuple) else [each] for each in given]
+    found = {id(each): each for group in groups for each in group if isinstance(each, keras.optimizers.Optimizer)}
+    return [each for each in found.values() if each is not getattr(model, "optimizer", None)]
 
 
 def optimizer_variables(optimizer: Any) -> list[Any]:
@@ -83,6 +85,12 @@ def ops_behind(value: Any) -> set[Any]:
         found |= new
         new = {tensor.op for op in new if "gradient_tape/" not in op.name for tensor in op.inputs} - found
     return found
+
+
+def is_of_replica(value: Any) -> bool:
+    """Whether a value of a graph is made of rows, gradients or random numbers, and not of variables and constants alone."""
+    is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops_behind(value))
+    return is_given or any(re.search("GetNext|Random|gradient_tape/", f"{op.type} {op.name}") for op in ops_behind(value))
 
 
 def variable_path(variable: Any) -> str:

@@ -150,7 +150,7 @@ def _mpi_hosts(job: Job, hosts: str, environ: Mapping[str, str]) -> list[str]:
         words += ["--mca", "btl_tcp_if_include", job.interface, "--prtemca", "prte_if_include", job.interface]
     if job.ssh_port:
         words += ["--prtemca", "plm_ssh_args", f"-p {job.ssh_port}"]
-    # Their values go by Open MPI's own connections, where nobody else reads them.
+    # Their values go by Open MPI's own connections, and so stand in no command that others on a host could read.
     return [*words, *(word for name in [*carried(environ), *({KEY} & environ.keys())] for word in ("-x", name))]
 
 

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import json
 import os
+import secrets
 import shlex
 import signal
 import socket
@@ -125,6 +126,7 @@ class Workers:
 
     def run(self) -> int:
         """Runs all until they end, or too few are left; returns the code of the first that failed, or 0 if enough have not."""
+        os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
             os.environ[PATIENCE] = str(self._job.patience_s or "")

@@ -91,7 +91,7 @@ class Blend(Wrapper):
     def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Blend:
         first, second = (deserialize(config[name], custom_objects) for name in ("optimizer", "second"))
         blend = cls(first, second, config["name"])
-        blend._ratio = config["ratio"]
+        blend._ratio = config.get("ratio", blend._ratio)
         return blend
 
     def exclude_from_weight_decay(self, *args: Any, **kwargs: Any) -> None:

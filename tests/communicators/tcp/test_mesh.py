@@ -152,8 +152,24 @@ def test_both_sides_must_know_the_secret(secrets):
     caller, answerer = socket.socketpair()
     with concurrent.futures.ThreadPoolExecutor(2) as pool, caller, answerer:
         called = pool.submit(lambda: call(caller, b"hello", secrets[0]) or caller.close())
-        answered = pool.submit(lambda: answer(answerer, answerer.recv(5), secrets[1]))
-        assert bool(called.result()) == answered.result() == (secrets[0] == secrets[1])
+        answered = pool.submit(lambda: answer(answerer, answerer.recv(5), secrets[1]) or answerer.close())
+        assert bool(called.result()) == bool(answered.result()) == (secrets[0] == secrets[1])
+
+
+def test_who_lets_everybody_in_is_not_believed():
+    caller, stranger = socket.socketpair()
+    with caller, stranger:
+        stranger.sendall(bytes(16 + 32))  # its random number, and a wrong proof
+        assert not call(caller, b"hello", b"one")
+
+
+def test_a_stranger_is_given_nothing_to_guess_the_secret_by():
+    stranger, answerer = socket.socketpair()
+    with stranger:
+        with answerer:
+            stranger.sendall(bytes(16 + 32))  # its random number, and a wrong proof
+            assert not answer(answerer, b"hello", b"short")
+        assert len(stranger.recv(1024)) == 16  # a random number
 
 
 def test_a_caller_learns_that_the_other_side_has_given_up():

@@ -56,6 +56,8 @@ def sum_with_metrics(gradients: list[Any], ranks: AllRanks) -> list[Any]:
 
 def put_together(step: Step, ranks: AllRanks) -> None:
     """Makes one value of what each replica wrote into its own copy of a variable: metrics are summed, statistics averaged."""
+    # What an optimizer updates too was changed for a moment only, as by sharpness-aware minimization.
+    step.written |= {key: variable for key, variable in step.by_hand.items() if key not in step.summed}
     written = [v for v in step.written.values() if ranks.now.has_others or v.aggregation != _SUM]
     if not written:
         return

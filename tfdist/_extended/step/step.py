@@ -19,6 +19,8 @@ class Step:
         averages: Whether gradients are averaged over the rows of replicas, and not summed.
         is_of_keras: Whether a method of a model does it, and no loop of the user's.
         summed_to: The first of the variables whose gradients were summed last.
+        summed: The ids of all such variables.
+        by_hand: Trainable variables into which replicas wrote something of their own rows, by id.
         kept: What compression keeps of them.
     """
 
@@ -30,6 +32,8 @@ class Step:
         self._of_sums = ""
         self.number_of_sums = 0
         self.summed_to: Any = None
+        self.summed: set[int] = set()
+        self.by_hand: dict[int, Any] = {}
         self.kept: Kept | None = None
         self.parts: list[BatchPart] | None = None
         self.counts: list[Any] | None = None

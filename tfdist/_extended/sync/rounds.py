@@ -62,8 +62,7 @@ class Rounds(Apart):
     def _settle(self) -> None:
         if self._has_own_slots:
             weights = {id(unwrap(weight)) for weight in self._model.weights}
-            kept = [*training_variables(self._model), *(slot for each in more_optimizers(self._model) for slot in slots_of(each))]
-            slots = [each for each in kept if id(each) not in weights]
+            slots = [each for each in training_variables(self._model) if id(each) not in weights]
             own([slot for slot in slots if ownership_of(slot) is EACH], SAME)
             self._new_variables.broadcast(slots)
             self._has_own_slots = False

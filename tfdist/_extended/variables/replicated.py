@@ -6,7 +6,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
 from tfdist._keras.state.ownership import Owned, Ownership, SAME
-from tfdist._keras.variables import ops_behind
+from tfdist._keras.variables import is_of_replica, ops_behind
 
 
 class _Replicated:
@@ -115,12 +115,14 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             step.written.setdefault(id(self), self)
             if step.is_apart and not self.trainable:  # no other rank's rows come in place of its own
                 return _update_with_rows(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
+        elif step.averages and is_of_replica(value):
+            step.by_hand.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 
 
 def _is_drawn(value: Any) -> bool:
-    """Whether it is made of random numbers, as noise on a weight is: each replica draws others."""
-    return any("Random" in op.type or "TruncatedNormal" in op.type for op in ops_behind(value))
+    """Whether it is made of random numbers, as noise on a weight is: each replica draws others. Eagerly, nobody knows."""
+    return tf.executing_eagerly() or any("Random" in op.type or "TruncatedNormal" in op.type for op in ops_behind(value))
 
 
 def _update_with_rows(step: Any, copy: Any, update_fn: Any, value: Any, **kwargs: Any) -> Any:

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import importlib
+import inspect
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,7 +13,7 @@ import tensorflow as tf
 
 from tfdist._keras.losses.metrics import following_outputs, mend_means
 from tfdist._keras.losses.replicas import in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
-from tfdist._keras.variables import ops_behind, unwrap
+from tfdist._keras.variables import is_of_replica, unwrap
 from tfdist._keras.version import KERAS_3
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
@@ -47,11 +48,12 @@ def _given_all(original: Any) -> Any:
     """A `__call__` that is given the rows of all replicas in Keras's methods; in a loop of one's own it is as it was written."""
 
     @functools.wraps(original)
-    def call(self: Any, y_true: Any, y_pred: Any, *rest: Any, **named: Any) -> Any:
-        parts = tf.nest.flatten((y_true, y_pred, rest, named))
-        has_others = any(isinstance(part, tf.SparseTensor | tf.RaggedTensor) for part in parts)
+    def call(self: Any, *args: Any, **named: Any) -> Any:
+        has_others = any(isinstance(part, tf.SparseTensor | tf.RaggedTensor) for part in tf.nest.flatten((args, named)))
         if has_others or _reduction(self) == "none" or not in_replica() or not ranks().step.is_of_keras:
-            return original(self, y_true, y_pred, *rest, **named)
+            return original(self, *args, **named)
+        names = inspect.getfullargspec(original).args[1:3] or ["y_true", "y_pred"]
+        y_true, y_pred, *rest = *args, *(named.pop(name) for name in names[len(args) :])
 
         def computed(y_true: Any, y_pred: Any, others: Any) -> Any:
             with _allowing_means(self, ranks().averages):
@@ -152,8 +154,8 @@ def _counting_rows(aggregate: Callable[..., Any]) -> Callable[..., Any]:
         if not shape.rank or not in_replica():
             return found
         # A regulariser may leave a value for each weight, in as many rows as a batch has: it is made of variables alone.
-        is_of_data = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops_behind(loss))
-        return found * tf.cast(_factor(loss), found.dtype) if is_of_data or shape[1:].num_elements() == 1 else found
+        is_of_rows = shape[1:].num_elements() == 1 if tf.executing_eagerly() else is_of_replica(loss)
+        return found * tf.cast(_factor(loss), found.dtype) if is_of_rows else found
 
     return aggregate_rows
 

@@ -36,11 +36,17 @@ def is_alone() -> bool:
 @contextlib.contextmanager
 def as_one_process() -> Iterator[None]:
     """Lets Keras compute in here as if there were no other replicas."""
-    _thread.is_alone = True
+    before, _thread.is_alone = is_alone(), True
     try:
         yield
     finally:
-        _thread.is_alone = False
+        _thread.is_alone = before
+
+
+def seed_offset() -> int:
+    """What a replica adds to seeds, so that each draws other numbers; nothing for what is drawn once, by `tf.init_scope`."""
+    step = ranks().step if in_replica() else None
+    return 0 if step is None or (step.graph.building_function and tf.executing_eagerly()) else int(ranks().seed_offset)
 
 
 def why_whole_batch(loss: Any, y_true: Any, y_pred: Any) -> str:

@@ -28,6 +28,11 @@ def index_of(optimizer: Any, variable: Any) -> int:
         ) from None
 
 
+def keys_of(optimizer: Any) -> list[Any]:
+    """By what an optimizer knows the variables that it was built with, in their order; none before it is built."""
+    return list(getattr(optimizer, "_trainable_variables_indices" if KERAS_3 else "_index_dict", ()))
+
+
 def slots_of(optimizer: Any) -> list[tuple[Any, Any]]:
     """What an optimizer's update of each variable keeps, with that variable; under a strategy of ours.
 

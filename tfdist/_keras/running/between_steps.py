@@ -18,7 +18,7 @@ class BetweenSteps:
         model, apart = self._model_and_apart()
         if apart is None:
             if model is not None:
-                getattr(model.distribute_strategy.extended, "begin_epoch", lambda model: None)(model)
+                getattr(model.distribute_strategy.extended, "compare_weights", lambda model: None)(model)
             yield from steps
             return
         num_steps = apart.begin_epoch(model)  # it may be this rank's own

@@ -10,7 +10,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.losses.replicas import in_replica, ranks
+from tfdist._keras.losses.replicas import seed_offset
 
 _PYTHON, _NUMPY = 625, 624
 _GAUSS = 1
@@ -55,7 +55,7 @@ def mend_seeds() -> None:
     @functools.wraps(original)
     def next_seed(self: Any, *args: Any, **kwargs: Any) -> Any:
         seed = original(self, *args, **kwargs)
-        return seed + tf.constant([ranks().seed_offset, 0], seed.dtype) if tf.is_tensor(seed) and in_replica() else seed
+        return seed + tf.constant([seed_offset(), 0], seed.dtype) if tf.is_tensor(seed) and seed_offset() else seed
 
     state.set_global_attribute = set_global_attribute
     module.global_seed_generator, keras.random.SeedGenerator.next = global_seed_generator, next_seed

@@ -9,9 +9,10 @@ from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.optimizers.applying import build
 from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.optimizers.rates import has_number_as_rate, rate_variable
+from tfdist._keras.optimizers.slots import forget, keys_of
 from tfdist._keras.state.ownership import EACH, Owned, ownership_of, saved_by
 from tfdist._keras.state.random_states import random_state, set_random_state
-from tfdist._keras.variables import all_copies, fill, first_copy, name_and_shape, optimizer_variables, unwrap
+from tfdist._keras.variables import all_copies, fill, first_copy, more_optimizers, name_and_shape, optimizer_variables, unwrap
 from tfdist._keras.version import KERAS_3
 from tfdist.ranks.ranks import ranks_of
 
@@ -19,9 +20,10 @@ from tfdist.ranks.ranks import ranks_of
 def training_state(model: Any, ranks: Any) -> dict[str, np.ndarray]:
     """The values of a model's and its built optimizer's variables, and random states; all ranks must call it.
 
-    They are the same on all ranks: "v0", "v1" ... for variables, "own3" with a row for each rank where each has its own; "random".
+    They are the same on all ranks: "v0", "v1" ... for variables, "own3" with a row for each rank where each has its own; "random";
+    "trained0" ... for what each further optimizer is to be built with.
     """
-    arrays = {}
+    arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in enumerate(more_optimizers(model))}
     for index, variable in enumerate(training_variables(model)):
         ownership = ownership_of(variable)
         arrays[f"{ownership.key}{index}"] = ownership.save(variable, ranks)
@@ -40,6 +42,10 @@ def is_finite(model: Any) -> bool:
 
 def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> None:
     """Gives variables and random states the values that `training_state` returned, on any number of ranks."""
+    with model.distribute_strategy.scope():
+        for number, optimizer in enumerate(more_optimizers(model)):
+            if weights := [model.weights[index] for index in arrays[f"trained{number}"]]:
+                build(optimizer, weights)
     for index, variable in enumerate(training_variables(model)):
         name, ownership = saved_by(arrays.keys(), index)
         saved = arrays[name]
@@ -68,7 +74,7 @@ def _apart_of(model: Any) -> Any:
 
 def signature(model: Any) -> list[str]:
     """What a checkpoint's variables must be those of."""
-    names = [type(each).__name__ for each in nested(model.optimizer)]
+    names = [type(each).__name__ for optimizer in _optimizers(model) for each in nested(optimizer)]
     return [*names, *(name_and_shape(unwrap(variable)) for variable in _keras_variables(model))]
 
 
@@ -79,13 +85,29 @@ def build_optimizer(model: Any) -> None:
 
 
 def training_variables(model: Any) -> list[Any]:
-    """The TensorFlow variables of a model and its optimizer, without those of metrics."""
-    found = [*map(unwrap, _keras_variables(model)), *optimizer_variables(model.optimizer)]
-    # Keras 2 does not count the learning rate and the loss scale among an optimizer's variables.
-    others = [rate_variable(model.optimizer)] if has_number_as_rate(model.optimizer) else []
-    if hasattr(model.optimizer, "scale_variable"):
-        others += [model.optimizer.scale_variable, model.optimizer.good_steps]
-    return found + [variable for variable in others if not any(variable is other for other in found)]
+    """The TensorFlow variables of a model and its optimizers, without those of metrics."""
+    found = [*map(unwrap, _keras_variables(model))]
+    for optimizer in _optimizers(model):
+        found += optimizer_variables(optimizer)
+        # Keras 2 does not count the learning rate and the loss scale among an optimizer's variables.
+        found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
+        found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
+    return list({id(variable): variable for variable in found}.values())
+
+
+def _optimizers(model: Any) -> list[Any]:
+    return [model.optimizer, *more_optimizers(model)]
+
+
+def _trained_by(optimizer: Any, model: Any) -> list[int]:
+    """The places among a model's weights of those that an optimizer was built with, in its order."""
+    places = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
+    if not places.keys() >= set(keys_of(optimizer)):
+        raise ValueError(
+            "A checkpoint holds a model's weights, and this optimizer trains another variable: make it by `add_weight`, or keep "
+            f"its layer in the model. Received: {type(optimizer).__name__} of {type(model).__name__}."
+        )
+    return [places[key] for key in keys_of(optimizer)]
 
 
 def _keras_variables(model: Any) -> list[Any]:
@@ -108,8 +130,11 @@ class Snapshot:
         # TensorFlow copies a buffer only when it is written to while somebody holds it.
         self._values = [(copy, tf.identity(copy)) for variable in variables for copy in all_copies(variable)]
         self._kept = getattr(ranks_of(model.distribute_strategy), "kept", None)
+        self._strategy, self._unbuilt = model.distribute_strategy, [each for each in more_optimizers(model) if not keys_of(each)]
 
     def restore(self) -> None:
+        for optimizer in self._unbuilt:  # only its first step said for which weights it needs slots
+            forget(optimizer, self._strategy, None, ())
         for copy, value in self._values:
             fill(copy, value)  # of what is dealt out over ranks, this one has some rows
         if self._kept is not None:

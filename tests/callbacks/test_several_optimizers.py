@@ -1,0 +1,79 @@
+"""A model with optimizers of its own, as a GAN has two: what saves training, or takes it back, must know of all."""
+
+import tempfile
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
+
+X = np.random.default_rng(0).normal(size=(16, 4)).astype("float32")
+Y = X.sum(1, keepdims=True)
+
+
+class Pair(keras.Model):
+    """Each half has an optimizer: one is an attribute, one in a list. The second one takes its weights in another order."""
+
+    def __init__(self):
+        super().__init__()
+        self.halves = [keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)]) for _ in range(2)]
+        self.first, self.others = keras.optimizers.Adam(0.05), [keras.optimizers.Adagrad(0.1)]
+        self(X)
+        self.compile()
+
+    def call(self, x):
+        return self.halves[0](x) + self.halves[1](x)
+
+    def trained(self):
+        return self.halves[0].trainable_weights, self.halves[1].trainable_weights[::-1]
+
+    def train_step(self, data):
+        for weights, optimizer in zip(self.trained(), (self.first, *self.others), strict=True):
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
+            optimizer.apply_gradients(zip(tape.gradient(loss, weights), weights, strict=True))
+        return {"loss": loss}
+
+
+def train(strategy, *callbacks, x=X, y=Y, epochs=1, kind=Pair):
+    keras.utils.set_random_seed(0)
+    with strategy.scope():
+        model = kind()
+    model.fit(x, y, batch_size=4, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return np.concatenate([weight.ravel() for weight in model.get_weights()])
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_all_go_on_from_a_file():
+    strategy = tfdist.HierarchicalStrategy()
+    with tempfile.TemporaryDirectory() as folder:  # rank 0's is the one that is used
+        whole = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
+        train(strategy, CheckpointAndResume(f"{folder}/halves"))
+        np.testing.assert_array_equal(train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), whole)
+
+
+@pytest.mark.parametrize(("every_steps", "kept_rows"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
+def test_all_go_back(every_steps, kept_rows):
+    strategy, broken = tfdist.HierarchicalStrategy(), X.copy()
+    broken[8] = np.nan
+    found = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
+    rows = [*range(kept_rows), *range(12, 16)]
+    np.testing.assert_allclose(found, train(strategy, x=X[rows], y=Y[rows]), atol=1e-6)
+
+
+def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
+    outside = tf.Variable(1.0, name="temperature")
+
+    class Tempered(Pair):
+        def call(self, x):
+            return super().call(x) * outside
+
+        def trained(self):
+            return self.halves[0].trainable_weights, [outside]
+
+    with pytest.raises(ValueError, match=r"make it by `add_weight`.*Received: Adagrad"):
+        train(tf.distribute.get_strategy(), CheckpointAndResume(tmp_path), kind=Tempered)

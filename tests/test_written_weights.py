@@ -1,0 +1,59 @@
+"""What a step writes into weights without an optimizer must not let ranks come apart in silence."""
+
+import logging
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tests.harness import Layout, on_ranks
+from tests.training import assert_equal_on_all_ranks
+from tfdist import HierarchicalStrategy
+
+X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
+Y = X.sum(1, keepdims=True)
+
+
+class ByHand(keras.Sequential):
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
+        for weight, gradient in zip(self.trainable_weights, tape.gradient(loss, self.trainable_weights), strict=True):
+            weight.assign_sub(0.1 * gradient)
+        return {"loss": loss}
+
+
+class Masked(keras.layers.Layer):
+    def build(self, shape):
+        self.mask = self.add_weight(name="mask", shape=(64,), dtype="int32", initializer="ones", trainable=False)
+
+    def call(self, x, training=None):
+        if training:
+            self.mask.assign(tf.random.uniform((64,), maxval=2, dtype=tf.int32))
+        return x
+
+
+def train(strategy, kind, *layers, **compiled):
+    with strategy.scope():
+        model = kind([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones", bias_initializer="ones"), *layers])
+        model.compile("sgd", "mse", **compiled)
+    model.fit(X, Y, batch_size=9, shuffle=False, verbose=0)  # uneven parts, then a replica without rows
+    return model.get_weights()
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_a_gradient_step_by_hand_is_that_of_one_process():
+    expected = train(tf.distribute.get_strategy(), ByHand)
+    for compiled in ({}, {"run_eagerly": True}):
+        for found, other in zip(train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True):
+            np.testing.assert_allclose(found, other, atol=1e-5)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_has_come_apart_in_the_last_epoch_is_put_right_and_said():
+    strategy, records, handler = HierarchicalStrategy(), [], logging.Handler()
+    handler.emit = records.append
+    logging.getLogger("tfdist").addHandler(handler)
+    logging.getLogger("tfdist").setLevel(logging.INFO)
+    assert_equal_on_all_ranks(strategy, train(strategy, keras.Sequential, Masked()))
+    assert any("rank 0's weights" in record.getMessage() for record in records) == strategy.is_chief
