@@ -7,6 +7,7 @@ import json
 import os
 import pathlib
 import platform
+import subprocess
 import sys
 from typing import Any
 
@@ -93,3 +94,15 @@ def _version(package: str) -> str | None:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
+
+
+def start_ranks(size: int, *words: str) -> list[subprocess.Popen]:
+    """Starts a script as the ranks of a job on this machine, which are talked to by their input and output."""
+    from tfdist.cli.start import Job
+    from tfdist.cli.workers import rank_command
+    from tfdist.communicators.tcp.ports import free_ports
+
+    job, ports = Job(size, (), (sys.executable, *words)), free_ports(size)
+    starts = [rank_command(job, ["localhost"] * size, ports, rank) for rank in range(size)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    return [subprocess.Popen(words, env={**os.environ, **variables}, **pipes) for words, variables in starts]

@@ -108,17 +108,8 @@ def use_one_thread() -> None:
 
 def time_epochs(optimizer: str, options: argparse.Namespace) -> dict[str, list[float]]:
     """Seconds a step, of epochs in turns; the first, in which much is traced, is left out."""
-    from tfdist.cli.start import Job
-    from tfdist.cli.workers import commands
-    from tfdist.communicators.tcp.ports import free_ports
-
-    jobs = {}
-    for kind in ("elastic", "plain"):
-        job = Job(2, (), (sys.executable, __file__, "--worker", kind, "--optimizer", optimizer, "--repeats", str(options.repeats)))
-        jobs[kind] = [
-            subprocess.Popen(words, env={**os.environ, **variables}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            for words, variables in commands(job, free_ports(2))
-        ]
+    arguments = ("--optimizer", optimizer, "--repeats", str(options.repeats))
+    jobs = {kind: common.start_ranks(2, __file__, "--worker", kind, *arguments) for kind in ("elastic", "plain")}
     found: dict[str, list[float]] = {kind: [] for kind in jobs}
     try:
         for repeat in range(options.repeats + 1):

@@ -14,7 +14,6 @@ Prints each figure beside what is wanted. Writes benchmarks/results/input.json a
 
 import argparse
 import json
-import os
 import pathlib
 import statistics
 import subprocess
@@ -27,9 +26,6 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tfdist.cli.start import Job
-from tfdist.cli.workers import commands
-from tfdist.communicators.tcp.ports import free_ports
 from tfdist.inputs.marks import joined, mark_of
 
 RANKS = (1, 2, 4)
@@ -95,11 +91,7 @@ def time_epochs(folder: str, options: argparse.Namespace) -> dict[str, dict[int,
 def start(size: int, folder: str, options: argparse.Namespace) -> list[subprocess.Popen]:
     """Starts the ranks of a job."""
     arguments = ("--worker", folder, "--rows", str(options.rows), "--repeats", str(options.repeats))
-    job = Job(size, (), (sys.executable, __file__, *arguments))
-    return [
-        subprocess.Popen(words, env={**os.environ, **variables}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        for words, variables in commands(job, free_ports(size))
-    ]
+    return common.start_ranks(size, __file__, *arguments)
 
 
 def read(job: list[subprocess.Popen]) -> dict[str, float]:

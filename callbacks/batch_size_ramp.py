@@ -5,12 +5,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tfdist._keras.running.fits import fit_data
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import BatchControl
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.callbacks.rate_factor import RateFactor
 from tfdist.callbacks.step_decay import check_epoch_factors, StepDecay
-from tfdist.checks import check_known
 from tfdist.ranks.ranks import ranks_of
 
 _MEASURED = ("plateau", "noise_scale", "ranks")

@@ -39,10 +39,10 @@ class CheckpointAndResume(Steering):
     an epoch, or n steps, are over:  rank 0 writes a file under another name and renames it
     ```
 
-    A file holds weights, the optimizer's variables, on each rank what only that rank has (such as what `DGC` has not sent), the
-    random states of Python, NumPy and Keras, how far the dataset has been shuffled and read, what metrics have counted, and what
-    callbacks remember. A run that was killed and started again ends with the weights of one that was not. Put it first in the
-    list of callbacks.
+    A file holds weights, the variables of the model's optimizers, what only one rank has (such as what `DGC` has not sent), the
+    random states of Python, NumPy and Keras's layers, how far the dataset has been shuffled and read, what metrics have counted,
+    and what callbacks remember. A run that was killed and started again ends with the weights of one that was not. Put it first
+    in the list of callbacks.
 
     A state with NaN or infinity is not written: the last good one stays.
 
@@ -71,8 +71,8 @@ class CheckpointAndResume(Steering):
         [2]
 
     Limits:
-        What was done since the last file is done again. Keras 2's dropout draws from the state of its operations, which cannot be
-        saved. With Keras 2 and another number of ranks, the metrics of an epoch begin anew where it goes on.
+        What a step draws without a `SeedGenerator` of its model, as by `tf.random` and in Keras 2's dropout, goes on with other
+        numbers. docs/guides/resume.md lists all that no file holds.
     """
 
     def __init__(

@@ -2,9 +2,8 @@
 
 import math
 
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.callbacks.rate_factor import RateFactor
-from tfdist.checks import check_known
 
 
 class CyclicalLearningRate(RateFactor):

@@ -3,10 +3,9 @@
 from typing import Any
 
 from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import step_rows
 from tfdist.callbacks.rate_factor import RateFactor
-from tfdist.checks import check_known
 
 
 class LearningRateScaling(RateFactor):

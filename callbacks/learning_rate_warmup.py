@@ -1,9 +1,8 @@
 """A learning rate that rises over the first epochs."""
 
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.callbacks.learning_rate_scaling import LearningRateScaling
 from tfdist.callbacks.rate_factor import RateFactor
-from tfdist.checks import check_known
 
 
 class LearningRateWarmup(RateFactor):

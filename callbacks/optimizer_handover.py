@@ -21,20 +21,20 @@ class OptimizerHandover(Steering):
     The share is set before each step. `logs["sgd_share"]`, or `logs["second_share"]`, is that of the epoch's last batch.
 
     Args:
-        center: The epoch at which both have one half, 0 or more. Defaults to 10.
-        period: How many epochs the second half takes, twice, above 0. Defaults to 5.
-        interval: The epochs `(start, end)` in which the share rises in a line, instead of `center` and `period`; equal for a
-            change at once. Defaults to `None`.
+        center_epoch: Where both have one half, 0 or more. Defaults to 10.
+        period_epochs: Twice as many as the second half takes, above 0. Defaults to 5.
+        interval_epochs: `(start, end)`, between which the share rises in a line, instead of the other two; equal for a change at
+            once. Defaults to `None`.
 
     Raises:
         ValueError: If a number is outside its range; in `fit`, if the optimizer is another one, or the steps of an epoch are not
             known.
 
     Example:
-        >>> handover = OptimizerHandover(center=4, period=2)
+        >>> handover = OptimizerHandover(center_epoch=4, period_epochs=2)
         >>> [round(handover.share(e), 2) for e in (2, 3, 4, 4.5, 5)]
         [0.07, 0.18, 0.5, 0.75, 1.0]
-        >>> [OptimizerHandover(interval=(2, 4)).share(e) for e in (1, 2, 3.5, 4, 9)]
+        >>> [OptimizerHandover(interval_epochs=(2, 4)).share(e) for e in (1, 2, 3.5, 4, 9)]
         [0.0, 0.0, 0.75, 1.0, 1.0]
 
     Reference:
@@ -42,24 +42,23 @@ class OptimizerHandover(Steering):
         the share rises to 1.3 and jumps back; that of 1 / period meets both neighbours, in value and in slope.
     """
 
-    def __init__(self, center: float = 10, period: float = 5, interval: Sequence[float] | None = None) -> None:
+    def __init__(self, center_epoch: float = 10, period_epochs: float = 5, interval_epochs: Sequence[float] | None = None) -> None:
         super().__init__()
-        check_number("center", center, lambda c: c >= 0, "a number of epochs, 0 or more")
-        check_number("period", period, lambda p: p > 0, "a number of epochs above 0")
+        check_number("center_epoch", center_epoch, lambda c: c >= 0, "a number of epochs, 0 or more")
+        check_number("period_epochs", period_epochs, lambda p: p > 0, "a number of epochs above 0")
+        interval = None if interval_epochs is None else tuple(interval_epochs)
         if interval is not None and not (len(interval) == 2 and 0 <= interval[0] <= interval[1]):
-            raise ValueError(f"`interval` must be two epochs, the start and the end, that do not fall. Received: {interval=}.")
-        self.center, self.period, self.interval = center, period, None if interval is None else tuple(interval)
-        self._last = 0.0
-        self._name, self._optimizer = "", None
+            raise ValueError(f"`interval_epochs` must be two, a start and an end that do not fall. Received: {interval_epochs=}.")
+        self.center_epoch, self.period_epochs, self.interval_epochs = center_epoch, period_epochs, interval
+        self._last, self._name, self._optimizer = 0.0, "", None
 
     def share(self, epoch: float) -> float:
         """The share of the second optimizer at a place in training."""
-        if self.interval is not None:
-            start, end = self.interval
+        if self.interval_epochs is not None:
+            start, end = self.interval_epochs
             return float(epoch >= end) if epoch >= end or epoch <= start else (epoch - start) / (end - start)
-        if epoch < self.center:
-            return 0.5 * math.exp(2 * (epoch - self.center) / self.period)
-        return min(1.0, 0.5 + (epoch - self.center) / self.period)
+        periods = (epoch - self.center_epoch) / self.period_epochs
+        return 0.5 * math.exp(2 * periods) if periods < 0 else min(1.0, 0.5 + periods)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         optimizers = nested(self.model.optimizer)

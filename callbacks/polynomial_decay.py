@@ -8,14 +8,14 @@ class PolynomialDecay(RateFactor):
     """Lets the rate fall to a part of it along a power, as recipes for LARS do.
 
     ```
-    f = end + (1 - end) * (1 - (e - start_epoch) / (epochs - start_epoch))^power
-    before start_epoch f = 1, from epochs on f = end
+    f = minimum + (1 - minimum) * (1 - (e - start_epoch) / (epochs - start_epoch))^power
+    before start_epoch f = 1, from epochs on f = minimum
     ```
 
     Args:
         epochs: Where the fall ends, after `start_epoch`.
         power: Above 0; 1 is a straight line. Defaults to 2.
-        end: The last factor, in [0, 1]. Defaults to 0.
+        minimum: The last factor, in [0, 1]. Defaults to 0.
         start_epoch: Where it begins, for a warm-up. Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
@@ -32,15 +32,15 @@ class PolynomialDecay(RateFactor):
     """
 
     def __init__(
-        self, epochs: float, power: float = 2, end: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
+        self, epochs: float, power: float = 2, minimum: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
     ) -> None:
         super().__init__(momentum_correction)
         check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")
         check_number("epochs", epochs, lambda e: e > start_epoch, f"a number of epochs above start_epoch={start_epoch}")
         check_number("power", power, lambda p: p > 0, "a number above 0")
-        check_number("end", end, lambda f: 0 <= f <= 1, "a factor in [0, 1]")
-        self.epochs, self.power, self.end, self.start_epoch = epochs, power, end, start_epoch
+        check_number("minimum", minimum, lambda f: 0 <= f <= 1, "a factor in [0, 1]")
+        self.epochs, self.power, self.minimum, self.start_epoch = epochs, power, minimum, start_epoch
 
     def factor(self, epoch: float) -> float:
         part = min(1.0, max(0.0, (epoch - self.start_epoch) / (self.epochs - self.start_epoch)))
-        return float(self.end + (1 - self.end) * (1 - part) ** self.power)
+        return float(self.minimum + (1 - self.minimum) * (1 - part) ** self.power)

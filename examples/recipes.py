@@ -79,7 +79,9 @@ RECIPES = {
             momentum(0.1), [callbacks.CosineAnnealing(2, T_mult=2), callbacks.OptimizerRestart(epochs=[2, 6, 14])], batch=128
         ),
         "one cosine, RMSprop to SGD": lambda: Way(
-            RMSpropToSGD(0.1), [callbacks.CosineAnnealing(EPOCHS), callbacks.OptimizerHandover(center=4, period=4)], batch=128
+            RMSpropToSGD(0.1),
+            [callbacks.CosineAnnealing(EPOCHS), callbacks.OptimizerHandover(center_epoch=4, period_epochs=4)],
+            batch=128,
         ),
     },
     "dgc": {

@@ -1,6 +1,6 @@
 """What a strategy refuses before anything is trained."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -14,12 +14,6 @@ from tfdist.topology import Topology
 
 _KNOWN = np.arange(1, 8, dtype=np.float32)
 _TIMES = (1, 2000)
-
-
-def check_known(name: str, value: str, known: Collection[str]) -> None:
-    """Refuses an argument that is not one of some names."""
-    if value not in known:
-        raise ValueError(f"`{name}` must be one of {list(known)}. Received: {name}={value!r}.")
 
 
 def check_same_devices(topology: Topology) -> None:

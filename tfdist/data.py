@@ -7,6 +7,7 @@ import tensorflow as tf
 
 from tfdist._extended.datasets.chain import sources
 from tfdist._extended.variables import host_variable
+from tfdist.arguments import check_number
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
 
@@ -34,8 +35,7 @@ def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
         >>> [len(batch) for batch in batches]
         [5, 3]
     """
-    if isinstance(batch_size, bool) or not isinstance(batch_size, int) or batch_size < 1:
-        raise ValueError(f"`batch_size` must be a whole number of rows, 1 or more. Received: batch_size={batch_size!r}.")
+    check_number("batch_size", batch_size, lambda n: isinstance(n, int) and n >= 1, "a whole number of rows, 1 or more")
     ramp = Ramp(host_variable(batch_size, tf.int64), batch_size, int(dataset.cardinality()))
     batches = ramp.batch(dataset)
     batches.tfdist_ramp = ramp

@@ -10,8 +10,7 @@ from tfdist._keras.optimizers.applying import apply_local, apply_sums, sum_gradi
 from tfdist._keras.optimizers.kinds import scales_loss, wants_local
 from tfdist._keras.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist._keras.version import KERAS_3
-from tfdist.arguments import check_number
-from tfdist.checks import check_known
+from tfdist.arguments import check_known, check_number
 from tfdist.ranks.ranks import ranks_of
 
 

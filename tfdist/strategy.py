@@ -25,7 +25,7 @@ from tfdist._keras.optimizers.adoption import adopt
 from tfdist._keras.running.calls import current_call, global_metrics
 from tfdist._keras.variables import optimizer_variables, training_variables_of
 from tfdist.agreement import Agreement, DataReport
-from tfdist.checks import check_known
+from tfdist.arguments import check_known
 from tfdist.collectives.executor import Executor
 from tfdist.collectives.sums.choice_of_sum import ALGORITHMS, create_owner_sum
 from tfdist.collectives.sums.short_sum import ShortSum

@@ -86,13 +86,13 @@ def test_it_ends_as_momentum_sgd():
 def test_another_optimizer_and_wrong_numbers_are_refused():
     with pytest.raises(ValueError, match="is for tfdist.optimizers.RMSpropToSGD.* Received: SGD"):
         fit(keras.optimizers.SGD(0.1), [OptimizerHandover()])
-    with pytest.raises(ValueError, match="0 or more. Received: center=-1"):
-        OptimizerHandover(center=-1)
-    with pytest.raises(ValueError, match="above 0. Received: period=0"):
-        OptimizerHandover(period=0)
+    with pytest.raises(ValueError, match="0 or more. Received: center_epoch=-1"):
+        OptimizerHandover(center_epoch=-1)
+    with pytest.raises(ValueError, match="above 0. Received: period_epochs=0"):
+        OptimizerHandover(period_epochs=0)
     for interval in ((2, 1), (-1, 3), (1,)):
-        with pytest.raises(ValueError, match="two epochs, the start and the end, that do not fall. Received: interval="):
-            OptimizerHandover(interval=interval)
+        with pytest.raises(ValueError, match="two, a start and an end that do not fall. Received: interval_epochs="):
+            OptimizerHandover(interval_epochs=interval)
 
 
 def test_any_two_over_an_interval():
@@ -103,6 +103,6 @@ def test_any_two_over_an_interval():
     model = mlp()
     model.compile(GlobalClip(blend, global_clipnorm=1.0), "mse")
     fit = {"epochs": 5, "batch_size": 12, "shuffle": False, "verbose": 0}
-    history = model.fit(*some_data(), callbacks=[OptimizerHandover(interval=(1, 3)), note], **fit).history
+    history = model.fit(*some_data(), callbacks=[OptimizerHandover(interval_epochs=(1, 3)), note], **fit).history
     np.testing.assert_allclose(seen, np.clip((np.array(places) - 1) / 2, 0, 1), rtol=1e-6)
     np.testing.assert_allclose(history["second_share"], seen[3::4], rtol=1e-6)

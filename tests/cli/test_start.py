@@ -109,7 +109,7 @@ def test_root_is_allowed_by_mpirun_only():
         ({"min_processes": 3}, "At least --min-np processes must start. Received: -np 2, --min-np 3"),
         ({"max_processes": 4}, "only where others may go"),
         ({"min_processes": 1, "max_processes": 1}, "not less than -np"),
-        ({"patience_s": 60}, "--drop-slow needs --min-np"),
+        ({"patience_s": 60}, "--drop-slow-s needs --min-np"),
         ({"min_processes": 1, "host_script": "./hosts.sh"}, "--host-discovery-script needs --max-np"),
     ],
 )

@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness import launch_environ, ROOT
 from tfdist.cli.start import Job
-from tfdist.cli.workers import commands, names_of
+from tfdist.cli.workers import _places, names_of, rank_command
 from tfdist.launch import FAILED_AFTER
 
 WORDS = ("python", "train.py", "--name", "two words; $HOME")
@@ -75,7 +75,8 @@ def have_ended(processes):
 
 def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "a")
-    starts = list(commands(Job(0, ("localhost:2", "b"), WORDS, ssh_port=22), [1, 2, 3]))
+    job = Job(0, ("localhost:2", "b"), WORDS, ssh_port=22)
+    starts = [rank_command(job, _places(job), [1, 2, 3], rank) for rank in range(3)]
     assert [words[0] for words, _ in starts] == ["python", "python", "ssh"]
     config = json.loads(starts[1][1]["TF_CONFIG"])
     assert config == {"cluster": {"worker": ["a:1", "a:2", "b:3"]}, "task": {"type": "worker", "index": 1}}
@@ -108,7 +109,7 @@ def test_no_rank_outlives_its_launcher(number, hosts, tmp_path):
 
 
 def test_the_folder_may_be_absent_elsewhere():
-    words = next(commands(Job(1, ("b",), WORDS), [1]))[0]
+    words = rank_command(Job(1, ("b",), WORDS), ["b"], [1], 0)[0]
     assert subprocess.run(["sh", "-n", "-c", words[-1]], check=False).returncode == 0
     assert str(pathlib.Path.cwd()) in words[-1]
 

@@ -8,31 +8,26 @@ from tfdist.plans.deal import deal
 
 
 @pytest.mark.parametrize(
-    ("costs", "ranks", "before", "expected"),
+    ("costs", "ranks", "expected"),
     [
-        ([], 3, (), []),
-        ([5, 5, 5], 1, (), [0, 0, 0]),
-        ([4, 4, 4, 4], 2, (), [0, 1, 0, 1]),
-        ([8, 7, 6, 5, 4], 2, (), [0, 1, 1, 0, 0]),
-        ([100, 1, 1], 2, (), [0, 1, 1]),
-        ([1], 4, (), [0]),
-        ([4, 4, 4, 4], 2, [1, 0, 1, 0], [1, 0, 1, 0]),  # nothing has changed
-        ([4, 4, 4, 4, 4, 4], 2, [0, 1, None, 0, 1, None], [0, 1, 0, 0, 1, 1]),  # a rank has left
-        ([4, 4, 4, 4, 4, 4], 3, [0, 1, 0, 1, 0, 1], [0, 1, 0, 1, 2, 2]),  # another one has joined
+        ([], 3, []),
+        ([5, 5, 5], 1, [0, 0, 0]),
+        ([4, 4, 4, 4], 2, [0, 1, 0, 1]),
+        ([8, 7, 6, 5, 4], 2, [0, 1, 1, 0, 0]),
+        ([100, 1, 1], 2, [0, 1, 1]),
+        ([1], 4, [0]),
     ],
 )
-def test_deals(costs, ranks, before, expected):
-    assert deal(costs, ranks, before) == expected
+def test_deals(costs, ranks, expected):
+    assert deal(costs, ranks) == expected
 
 
 def busiest(costs, ranks, found):
     return max(sum(cost for cost, rank in zip(costs, found, strict=True) if rank == each) for each in range(ranks))
 
 
-@given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3), st.randoms())
-def test_nobody_has_much_more_to_do_than_by_the_best_deal(costs, ranks, draw):
+@given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
+def test_nobody_has_much_more_to_do_than_by_the_best_deal(costs, ranks):
     best = min(busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs)))
     new = busiest(costs, ranks, deal(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9
-    before = [draw.choice([None, *range(ranks)]) for _ in costs]
-    assert busiest(costs, ranks, deal(costs, ranks, before)) <= new + max(costs)

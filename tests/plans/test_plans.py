@@ -227,7 +227,6 @@ def test_the_order_of_shards():
         (lambda: Plan(0, 1, lambda: iter([])), "Received: size=0, length=1"),
         (lambda: ring(2, -1), "length=-1"),
         (lambda: hierarchical([[0, 1], [2]], 4), r"Received: ranks a host=\[2, 1\]"),
-        (lambda: hybrid([[0]], 4, -1), "Received: threshold=-1"),
     ],
 )
 def test_wrong_arguments(make, message):

@@ -29,8 +29,6 @@ from tfdist.ranks.world import World
 Purpose = Literal["gradients", "exact"]
 """What a sum is for: gradients may be compressed between hosts, statistics and metrics must not."""
 
-_BETWEEN_SEEDS = 1_000_003  # seeds that a user gives are often one apart
-
 
 class AllRanks(Ranks):
     """Sums, gathers and agrees over all devices of all ranks: by `control` between steps, by `executor` within.
@@ -246,11 +244,6 @@ class AllRanks(Ranks):
     def replica(self) -> int:
         """Which of this process's replicas is asking."""
         return int(values_util.get_current_replica_id_as_int())
-
-    @property
-    def seed_offset(self) -> int:
-        """What the replica that is asking adds to seeds, so that each draws other numbers."""
-        return (self.first_stream + self.replica) * _BETWEEN_SEEDS
 
     def share_of_batch(self) -> Any:
         """What part of the batch's rows a replica has; called in the replica."""

@@ -35,7 +35,7 @@ def run(
         str, typer.Option("--host-discovery-script", help="With --max-np: prints where, a line for each host, as a:2.")
     ] = "",
     patience_s: Annotated[
-        float, typer.Option("--drop-slow", min=0, help="With --min-np: go on without who keeps others waiting so many seconds.")
+        float, typer.Option("--drop-slow-s", min=0, help="With --min-np: go on without who keeps others waiting so many seconds.")
     ] = 0,
     hosts: Annotated[str, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")] = "",
     hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file of hosts, a line each: a slots=2.")] = None,
@@ -137,7 +137,7 @@ def _choose(job: Job, launcher: str) -> str:
     if launcher == "mpirun" and (job.max_processes or job.patience_s):
         raise ValueError(
             "By mpirun, processes can be lost, but none can join, and none that lives can be left out: leave out --launcher, or "
-            f"--max-np and --drop-slow. Received: --launcher mpirun, --max-np {job.max_processes}, --drop-slow {job.patience_s:g}."
+            f"these. Received: --launcher mpirun, --max-np {job.max_processes}, --drop-slow-s {job.patience_s:g}."
         )
     if launcher == "none" and job.size > 1:
         raise ValueError(f"Without a launcher there is one process. Received: --launcher none, {job.size} processes.")

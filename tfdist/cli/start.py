@@ -39,7 +39,7 @@ class Job:
             )
         if (self.patience_s and not self.min_processes) or (self.host_script and not self.max_processes):
             raise ValueError(
-                "--drop-slow needs --min-np, and --host-discovery-script needs --max-np: without these they would do nothing. "
+                "--drop-slow-s needs --min-np, and --host-discovery-script needs --max-np: without these they would do nothing. "
                 f"Received: --min-np {self.min_processes}, --max-np {self.max_processes}."
             )
         for host in self.hosts:
@@ -131,7 +131,7 @@ def command(
     if launcher == "none":
         return script, {}
     if launcher == "tensorflow":
-        elastic = {"--min-np": job.min_processes, "--max-np": job.max_processes, "--drop-slow": job.patience_s}
+        elastic = {"--min-np": job.min_processes, "--max-np": job.max_processes, "--drop-slow-s": job.patience_s}
         options = {"-np": job.size, **elastic, "--host-discovery-script": job.host_script, "-H": hosts, "-p": job.ssh_port}
         return [program, "-m", "tfdist.cli.workers", *_given(options), *script], {}
     if launcher == "horovodrun":

@@ -17,7 +17,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from tfdist.cli.places import discover, Places
@@ -60,21 +60,9 @@ def main() -> int:
     parser.add_argument("--min-np", dest="min_processes", type=int, default=0)
     parser.add_argument("--max-np", dest="max_processes", type=int, default=0)
     parser.add_argument("--host-discovery-script", dest="host_script", default="")
-    parser.add_argument("--drop-slow", dest="patience_s", type=float, default=0.0)
+    parser.add_argument("--drop-slow-s", dest="patience_s", type=float, default=0.0)
     parser.add_argument("words", nargs=argparse.REMAINDER)
     return Workers(Job(**vars(parser.parse_args()))).run()
-
-
-def commands(job: Job, ports: Sequence[int]) -> Iterator[tuple[list[str], dict[str, str]]]:
-    """What starts each rank, which has one of these ports: words, and variables for its environment.
-
-    Example:
-        >>> [(words, variables)] = commands(Job(1, (), ("python", "train.py")), [2000])
-        >>> variables["TF_CONFIG"]
-        '{"cluster": {"worker": ["127.0.0.1:2000"]}, "task": {"type": "worker", "index": 0}}'
-    """
-    places = _places(job)
-    return (_command(job, places, ports, rank) for rank in range(len(places)))
 
 
 def _places(job: Job) -> list[str]:
@@ -82,7 +70,8 @@ def _places(job: Job) -> list[str]:
     return [name for name, slots in job.slots for _ in range(slots)][: job.size] or ["localhost"] * job.size
 
 
-def _command(job: Job, places: Sequence[str], ports: Sequence[int], rank: int) -> tuple[list[str], dict[str, str]]:
+def rank_command(job: Job, places: Sequence[str], ports: Sequence[int], rank: int) -> tuple[list[str], dict[str, str]]:
+    """What starts one of the ranks that have these hosts and ports: words, and variables for its environment."""
     addresses = [f"{name}:{port}" for name, port in zip(names_of(job, places), ports, strict=True)]
     variables = {"TF_CONFIG": json.dumps({"cluster": {"worker": addresses}, "task": {"type": "worker", "index": rank}})}
     if rank >= job.size:
@@ -158,7 +147,7 @@ class Workers:
         return min(filter(None, self._codes), key=lambda code: (code != TOO_FEW) + (code in of_consequences), default=0)
 
     def _start(self, rank: int) -> None:
-        words, variables = _command(self._job, self._hosts, self._ports, rank)
+        words, variables = rank_command(self._job, self._hosts, self._ports, rank)
         process = subprocess.Popen(
             words, env={**os.environ, **variables}, stdin=subprocess.PIPE, start_new_session=True, preexec_fn=end_with_parent
         )

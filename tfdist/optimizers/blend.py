@@ -7,7 +7,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tfdist._keras.optimizers.applying import apply_sums, build, deserialize, serialize
+from tfdist._keras.optimizers.applying import apply_sums, build, deserialize
 from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, scales_loss, wants_local
 from tfdist._keras.optimizers.rates import rate_variable
 from tfdist._keras.optimizers.wrapper import Wrapper
@@ -85,7 +85,7 @@ class Blend(Wrapper):
 
     def get_config(self) -> dict[str, Any]:
         # A callback may have changed the first one's rate since the last step.
-        return {**super().get_config(), "second": serialize(self.second_optimizer), "ratio": self._ratio}
+        return {**super().get_config(), "second": keras.optimizers.serialize(self.second_optimizer), "ratio": self._ratio}
 
     @classmethod
     def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Blend:

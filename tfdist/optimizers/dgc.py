@@ -13,8 +13,7 @@ import tensorflow as tf
 from tfdist._keras.optimizers.optimizer import LocalOptimizer
 from tfdist._keras.state.ownership import own, ownership_of, PARTS
 from tfdist._keras.variables import first_copy, unwrap
-from tfdist.arguments import check_number
-from tfdist.checks import check_known
+from tfdist.arguments import check_known, check_number
 from tfdist.optimizers.global_clip import clip
 from tfdist.optimizers.selection import join, select, split, to_wire
 from tfdist.ranks.ranks import ranks_of
@@ -255,8 +254,7 @@ def _check_ramp(sparsity: float, rampup: Sequence[float], rampup_steps: int) -> 
     values = [*rampup, sparsity]
     if any(later <= earlier for earlier, later in itertools.pairwise(values)):
         raise ValueError(f"`rampup` must rise, and stay below `sparsity`. Received: rampup={rampup}, sparsity={sparsity}.")
-    if isinstance(rampup_steps, bool) or not isinstance(rampup_steps, int) or rampup_steps < 1:
-        raise ValueError(f"`rampup_steps` must be a whole number of steps, 1 or more. Received: rampup_steps={rampup_steps!r}.")
+    check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "a whole number of steps, 1 or more")
 
 
 def _check_clipping(clipnorm: float | None, global_clipnorm: float | None, clipvalue: float | None) -> None:

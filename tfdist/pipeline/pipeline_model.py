@@ -14,11 +14,12 @@ import tensorflow as tf
 from tfdist._extended.stage_owners import stage_owners
 from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.models.graph import copy_on_devices, inputs_of, layer_calls, output_names, outputs_like
-from tfdist._keras.models.pipelines import build_metrics, unpack_batch
+from tfdist._keras.models.pipelines import build_metrics
 from tfdist._keras.optimizers.applying import build
 from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
 from tfdist._keras.running.calls import watch_calls
 from tfdist._keras.running.fits import steps_of_execution
+from tfdist.arguments import check_known
 from tfdist.devices import default_devices, stage_devices
 from tfdist.inputs.marks import mark_of, numbered
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -94,8 +95,7 @@ class PipelineModel(keras.Model):
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        if schedule not in SCHEDULES:
-            raise ValueError(f"`schedule` must be one of {list(SCHEDULES)}. Received: schedule={schedule!r}.")
+        check_known("schedule", schedule, SCHEDULES)
         if microbatches is not None and microbatches < 1:
             raise ValueError(f"`microbatches` must be 1 or more. Received: microbatches={microbatches}.")
         watch_calls()
@@ -250,7 +250,7 @@ class PipelineModel(keras.Model):
         if owners is not None and owners.place == 0 and self.distribute_strategy.check_input != "off":
             # What the first stages read is trained on; of several pipelines, each has a part.
             self.distribute_strategy.extended.ranks.note_read(numbered(mark_of(batch), 1))
-        return unpack_batch(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
+        return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
 
     def _get_engine(self, batch: Any) -> Any:
         if self._hidden.engine is None:

@@ -22,9 +22,6 @@ def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) 
         threshold: The largest array that is small, in elements. Defaults to 2**18, 1 MiB of float32; `tfdist plan` prints where the
             two times cross on a given network, and `algorithm="auto"` goes by that.
 
-    Raises:
-        ValueError: If `threshold` is negative.
-
     Example:
         >>> len(hybrid([[0, 1], [2, 3]], 8, threshold=4).rounds())
         6
@@ -32,6 +29,4 @@ def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) 
     Reference:
         Jia et al. 2018, arXiv 1807.11205, section 3.3 (hybrid all-reduce). The switch there is found by measurement, and not given.
     """
-    if threshold < 0:
-        raise ValueError(f"`threshold` must be 0 or more, since it is a length. Received: threshold={threshold}.")
     return hierarchical_master(hosts, length) if length <= threshold else on_all(ring, hosts, length)

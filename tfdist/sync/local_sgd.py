@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args, Literal
 
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.sync.base import check_outer_optimizer, Sync
 
 Scope = Literal["ranks", "hosts"]
@@ -57,7 +57,6 @@ class LocalSGD(Sync):
         check_number("start_step", start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")
         check_number("fragments", fragments, lambda n: 1 <= n <= every_steps and n == int(n), "a number from 1 to `every_steps`")
         check_outer_optimizer(outer_optimizer)
-        if scope not in get_args(Scope):
-            raise ValueError(f"`scope` must be one of {list(get_args(Scope))}. Received: scope={scope!r}.")
+        check_known("scope", scope, get_args(Scope))
         self.every_steps, self.start_step, self.outer_optimizer = every_steps, start_step, outer_optimizer
         self.scope, self.fragments = scope, fragments

@@ -15,11 +15,6 @@ from tfdist._keras.variables import copies, first_copy, unwrap
 from tfdist._keras.version import KERAS_3
 
 
-def unpack_batch(batch: Any) -> tuple[Any, Any, Any]:
-    """x, y and sample weights of a batch, None for what it has not."""
-    return keras.utils.unpack_x_y_sample_weight(batch)
-
-
 def call_with_weights(model: Any, inputs: list[Any], weights: list[Any]) -> tuple[list[Any], list[Any]]:
     """A Functional model's outputs in training, and its layers' losses, with `weights` for its trainable variables."""
     given = inputs if len(inputs) > 1 else inputs[0]

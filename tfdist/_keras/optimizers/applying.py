@@ -15,12 +15,8 @@ Variables = list[Any]
 _SUM_METHOD = "_all_reduce_sum_gradients"
 
 
-def serialize(optimizer: Any) -> Any:
-    return keras.optimizers.serialize(optimizer)
-
-
 def deserialize(config: Any, custom_objects: Any = None) -> Any:
-    """The optimizer that `serialize` described; one that is an optimizer already is returned."""
+    """The optimizer that Keras has serialized; one that is an optimizer already is returned."""
     return keras.optimizers.deserialize(config, custom_objects=custom_objects) if isinstance(config, dict) else config
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tfdist._keras.optimizers.applying import build, deserialize, Gradients, serialize, sum_gradients, Variables
+from tfdist._keras.optimizers.applying import build, deserialize, Gradients, sum_gradients, Variables
 from tfdist._keras.optimizers.slots import Slots
 from tfdist._keras.version import KERAS_3
 
@@ -98,7 +98,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     iterations = _of_inner("iterations")
 
     def get_config(self) -> dict[str, Any]:
-        return {"name": self.name, "optimizer": serialize(self.inner_optimizer)}
+        return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}
 
     @classmethod
     def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Any:

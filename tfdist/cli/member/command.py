@@ -22,7 +22,7 @@ def member(
 ) -> None:
     """Train with other machines, on each of which the same command runs, and none of which is needed.
 
-    TFDIST_KEY=secret tfdist member --peers a:7000,b:7000,c:7000 train.py
+    TFDIST_KEY=$(cat job.key) tfdist member --peers a:7000,b:7000,c:7000 train.py
     """
     try:
         places = parse_peers(peers)
