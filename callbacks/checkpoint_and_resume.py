@@ -17,9 +17,9 @@ from tfdist._keras.running.fits import fit_callbacks, go_on_as_told, Place, read
 from tfdist._keras.running.settings import script_settings
 from tfdist._keras.state import callback_states
 from tfdist._keras.state.metric_state import metric_state, metrics_now, restore_metrics
-from tfdist._keras.state.training_state import build_optimizer, has_clients, is_finite, restore_training, signature, training_state
+from tfdist._keras.state.training_state import has_clients, is_finite, restore_training, signature, training_state
 from tfdist._keras.version import KERAS_3
-from tfdist.arguments import check_number
+from tfdist.arguments import check_number, local_folder
 from tfdist.callbacks._parts import checkpoint_file
 from tfdist.callbacks._parts.checkpoint_file import Checkpoint
 from tfdist.callbacks._parts.steering import Steering
@@ -59,7 +59,7 @@ class CheckpointAndResume(Steering):
             not before the last step. Batches that were read before are read again, and left out. Defaults to `None`: none.
 
     Raises:
-        ValueError: If a number is outside its range; in `fit`, if the folder holds another model's checkpoints, those of another
+        ValueError: If a number is outside its range, or the folder is a URL; in `fit`, if it holds checkpoints of another model or
             format, or only damaged ones. Nothing is overwritten then.
 
     Example:
@@ -83,7 +83,7 @@ class CheckpointAndResume(Steering):
         check_number("keep", keep, lambda n: n >= 1, "a number of files, 1 or more")
         if every_steps is not None:
             check_number("every_steps", every_steps, lambda n: n >= 1, "a number of steps, 1 or more")
-        self.directory, self.every_epochs, self.keep = pathlib.Path(directory), every_epochs, keep
+        self.directory, self.every_epochs, self.keep = local_folder(directory), every_epochs, keep
         self.every_steps = every_steps
         self._resumed: Checkpoint | None = None
         self._begun_at = self._saved = -1
@@ -271,8 +271,6 @@ class CheckpointAndResume(Steering):
                 "A model that its first step builds has nothing yet that a checkpoint could be given to: call it, or its parts, on "
                 f"a batch before `fit`. Received: {self.directory} and {type(self.model).__name__} without weights."
             )
-        with self.model.distribute_strategy.scope():
-            build_optimizer(self.model)
         theirs, mine = about["model"], signature(self.model)
         differ = [f"{other} in the file, {own} here" for other, own in zip(theirs, mine, strict=False) if other != own]
         differ.append(f"{len(theirs)} variables in the file, {len(mine)} here")

@@ -4,7 +4,6 @@ import importlib.util
 import logging
 import math
 import os
-import pathlib
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,6 +17,7 @@ from tfdist._keras.optimizers.kinds import batches_of_update
 from tfdist._keras.optimizers.loss_scale import scale_of
 from tfdist._keras.optimizers.rates import rate_now
 from tfdist._keras.running.calls import watch_calls
+from tfdist.arguments import local_folder
 from tfdist.callbacks._parts.global_batch import step_rows
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
 from tfdist.callbacks.step_time import steps_taken
@@ -87,7 +87,7 @@ class TrainingReport(keras.callbacks.Callback):
         watch_calls()
         if importlib.util.find_spec("matplotlib") is None:
             raise ImportError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'. Received: no matplotlib.")
-        self.directory, self.port = pathlib.Path(directory), port
+        self.directory, self.port = local_folder(directory), port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
         self._writers: dict[str, Any] = {}

@@ -64,7 +64,7 @@ def test_names(machine):
 
 @pytest.mark.parametrize("names", [[], ["GPU:4"], ["GPU:0", "gpu:0"]])
 def test_wrong_names(machine, names):
-    with pytest.raises(ValueError, match="must name devices of this process, each once, out of .*'GPU:3'.*Received"):
+    with pytest.raises(ValueError, match="must be a list of names of devices, each once, out of .*'GPU:3'.*Received"):
         find_devices(names)
 
 

@@ -15,6 +15,8 @@ import tfdist
 from tests.harness import launch_environ
 
 ROOT = pathlib.Path(__file__).parent.parent
+# What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.
+OF_OTHER_EXTRAS = ("cryptography", "grain", "horovod", "matplotlib", "mpi4py", "prometheus_client", "psutil", "pysyncobj")
 PROGRAM = """
 import pathlib, keras, numpy as np, tfdist
 assert pathlib.Path(tfdist.__file__).is_relative_to({site!r}), tfdist.__file__
@@ -70,6 +72,9 @@ def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
     (empty / "train.py").write_text(PROGRAM.format(site=str(home)))
     environ = launch_environ(tmp_path) | {"PYTHONPATH": ""}
     subprocess.run([home / "bin" / "tfdist", "run", "-np", "2", "train.py"], check=True, cwd=empty, env=environ)
+    check = [home / "bin" / "tfdist", "check", "--json"]
+    report = subprocess.run(check, check=False, cwd=empty, env=environ, stdout=subprocess.PIPE).stdout  # a machine may have faults
+    assert b'"sum_is_right": true' in report
 
 
 def install(wheel, home):
@@ -77,4 +82,5 @@ def install(wheel, home):
     venv.create(home, symlinks=True)
     subprocess.run([sys.executable, "-m", "pip", "--python", home, "install", "--quiet", "--no-deps", wheel], check=True)
     site = pathlib.Path(sysconfig.get_path("purelib", vars={"base": home}))
-    (site / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
+    hidden = f"import sys; sys.modules.update(dict.fromkeys({OF_OTHER_EXTRAS}))"
+    (site / "borrowed.pth").write_text(f"{sysconfig.get_path('purelib')}\n{hidden}\n")

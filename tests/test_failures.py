@@ -68,6 +68,7 @@ def test_settings_that_differ_are_named_on_every_rank():
         "metrics": ({"metrics": ["mae"] if odd else []}, {}),
         "learning_rate": ({"rate": 0.02 if odd else 0.01}, {}),
         "batch": ({}, {"batch_size": 8 if odd else 16}),
+        "class_weight": ({}, {"class_weight": {np.int64(0): 1.0, np.int64(1): np.float32(2 + odd)}}),
         "epochs": ({}, {"epochs": 3 if odd else 2}),
         "validation": ({}, {"validation_data": (X, Y) if odd else None}),
         "callbacks": ({}, {"callbacks": [keras.callbacks.EarlyStopping("loss")] if odd else []}),

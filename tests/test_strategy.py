@@ -18,9 +18,12 @@ from tfdist.pipeline import PipelineModel
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
+        ({"devices": "CPU:0"}, "must be a list of names.*Received: devices='CPU:0'"),
+        ({"devices": 2}, "must be a list of names.*Received: devices=2"),
+        ({"elastic": "no"}, "Received: elastic='no'"),
         ({"devices": ["CPU:9"]}, r"out of \['CPU:0'\]. Received: devices=\['CPU:9'\]"),
         ({"devices": ["CPU:0", "cpu:0"]}, "each once"),
-        ({"devices": []}, "must name devices"),
+        ({"devices": []}, "must be a list of names"),
         ({"algorithm": "butterfly"}, r"'auto', 'engine', 'ring', .*'hybrid'\]. Received: algorithm='butterfly'"),
         ({"compression": "zip"}, r"'powersgd'\], or a PowerSGD. Received: compression='zip'"),
         ({"fusion_bytes": -1}, "Received: fusion_bytes=-1"),

@@ -45,11 +45,9 @@ def share_gpus(local_rank: int, local_size: int) -> None:
 
 def find_devices(names: Sequence[str]) -> list[str]:
     """The short names of devices that a user named."""
-    short, known = [short_name(name) for name in names], known_devices()
+    short, known = [short_name(name) for name in names] if isinstance(names, list | tuple) else [], known_devices()
     if not short or len(set(short)) < len(short) or not set(short) <= set(known):
-        raise ValueError(
-            f"`devices` must name devices of this process, each once, out of {known}. Received: devices={list(names)}."
-        )
+        raise ValueError(f"`devices` must be a list of names of devices, each once, out of {known}. Received: devices={names!r}.")
     return short
 
 

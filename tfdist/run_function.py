@@ -53,8 +53,8 @@ def run(function: Callable[..., Any], *arguments: Any, np: int = 2) -> list[Any]
         import cloudpickle
     except ImportError as error:
         raise ImportError("`run` sends functions by cloudpickle: pip install 'tfdist[cli]'. Received: no cloudpickle.") from error
-    if np < 1:
-        raise ValueError(f"A function is run on 1 rank or more. Received: np={np}.")
+    if np < 1 or not callable(function):
+        raise ValueError(f"A function is run on 1 rank or more; a script by `tfdist run`. Received: np={np}, {function=}.")
     around = read_launch(os.environ)
     if around is not None and around.size > 1:
         raise RuntimeError(f"`run` starts ranks itself, so it is called by one process, not by several. Received: {around}.")

@@ -104,6 +104,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         check_known("check_input", check_input, get_args(InputCheck))
         compression = compression_of(compression)
         check_known("algorithm", algorithm, ALGORITHMS)
+        check_known("elastic", elastic, (None, True, False))
         check_sync(sync, pipelined=pipelined, compression=compression)
         if fusion_bytes < 0:
             raise ValueError(f"`fusion_bytes` must be 0 or more, since it is a size. Received: fusion_bytes={fusion_bytes}.")

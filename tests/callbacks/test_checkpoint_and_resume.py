@@ -376,6 +376,12 @@ def test_every_epochs_and_wrong_arguments(tmp_path):
         CheckpointAndResume(tmp_path, every_steps=0)
 
 
+def test_a_folder_is_one_of_this_machine():
+    with pytest.raises(ValueError, match="Received: directory='gs://bucket/run'"):
+        CheckpointAndResume("gs://bucket/run")
+    assert CheckpointAndResume("~/run").directory == pathlib.Path.home() / "run"
+
+
 def shared_folder(strategy, name):
     """A folder that all ranks know."""
     return pathlib.Path(os.getcwd()) / name

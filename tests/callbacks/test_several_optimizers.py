@@ -10,6 +10,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
+from tfdist.optimizers import GlobalClip
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype("float32")
 Y = X.sum(1, keepdims=True)
@@ -23,7 +24,10 @@ class Pair(keras.Model):
         self.halves = [keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)]) for _ in range(2)]
         self.first, self.others = keras.optimizers.Adam(0.05), [keras.optimizers.Adagrad(0.1)]
         self(X)
-        self.compile()
+        self.compile(self.compiled_with())
+
+    def compiled_with(self):
+        return "rmsprop"  # which no step uses
 
     def call(self, x):
         return self.halves[0](x) + self.halves[1](x)
@@ -54,6 +58,19 @@ def test_all_go_on_from_a_file():
         whole = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
         train(strategy, CheckpointAndResume(f"{folder}/halves"))
         np.testing.assert_array_equal(train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), whole)
+
+
+@pytest.mark.parametrize("wrap", [lambda inner: inner, lambda inner: GlobalClip(inner, clipnorm=1.0)], ids=["plain", "wrapped"])
+def test_the_compiled_one_may_train_a_part(wrap, tmp_path):
+    class Partly(Pair):
+        def compiled_with(self):
+            self.first = wrap(self.first)
+            return self.first
+
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, CheckpointAndResume(tmp_path), kind=Partly)
+    resumed = train(strategy, CheckpointAndResume(tmp_path), kind=Partly, epochs=2)
+    np.testing.assert_array_equal(resumed, train(strategy, kind=Partly, epochs=2))
 
 
 @pytest.mark.parametrize(("every_steps", "kept_rows"), [(1, 4), (100, 0)], ids=["built", "not yet built"])

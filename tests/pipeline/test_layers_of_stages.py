@@ -12,6 +12,7 @@ from tfdist import mixed_precision
 from tfdist._keras.models.pipelines import loss_scale
 from tfdist._keras.optimizers.kinds import scales_loss
 from tfdist._keras.version import KERAS_3
+from tfdist.cli.sources.layers import measure_layers
 from tfdist.optimizers import GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.pipeline_model import SCHEDULES
@@ -53,6 +54,35 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
         np.testing.assert_allclose(mine[0], plain[0], rtol=1e-4)
         assert_close(mine[1], plain[1], 1e-4)
         assert_close(mine[2], plain[2])
+
+
+@on_ranks(Layout(1, 2))
+def test_operations_that_are_no_layers():
+    def residual():
+        inputs = keras.Input((4,))
+        first = dense(4, 1)(inputs)
+        return keras.Model(inputs, dense(1, 3)((2 * first + dense(4, 2)(first))[:, :2]))
+
+    def trained(model):
+        x = np.random.default_rng(0).normal(size=(16, 4)).astype("float32")
+        model.compile("sgd", "mse")
+        model.fit(x, x[:, :1], batch_size=8, shuffle=False, verbose=0)
+        return getattr(model, "model", model).get_weights()
+
+    for balance in ("time", "parameters"):
+        assert_close(trained(PipelineModel(residual(), 2, "gpipe", balance=balance)), trained(residual()))
+    assert sum(measure_layers(residual()).layer_bytes) == 4 * residual().count_params()
+
+
+def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
+    base = dense(4, 1)
+    base.trainable = False
+    model = PipelineModel(keras.Sequential([keras.Input((4,)), base, dense(1, 2)]), 1, balance="parameters")
+    model.compile("sgd", "mse")
+    base.trainable = True
+    with pytest.raises(ValueError, match=r"PipelineModel\(model.unpipelined\(\)\)"):
+        model.compile("sgd", "mse")
+    assert len(PipelineModel(model.unpipelined(), 1, balance="parameters").trainable_weights) == 4
 
 
 @on_ranks(Layout(1, 3))

@@ -44,5 +44,3 @@ def test_no_other_cut_is_better(costs, data):
 def test_wrong_numbers():
     with pytest.raises(ValueError, match="Received: stages=3, layers=2"):
         partition([1, 1], 3)
-    with pytest.raises(ValueError, match=r"Received: costs\[1\]=-1"):
-        partition([1, -1], 1)

@@ -85,12 +85,8 @@ def test_a_schedule_with_longer_backward_passes_is_counted():
     assert count_staleness(plan, 3) == ((2, 1, 1), (0, 0, 1))
 
 
-def test_drawing_and_wrong_numbers():
+def test_drawing():
     assert draw(gpipe(1, 10)).splitlines() == ["stage 0  " + " ".join(f"{d}{m}" for d in "FB" for m in range(10))]
-    with pytest.raises(ValueError, match="Received: stages=0, minibatches=1"):
-        gpipe(0, 1)
-    with pytest.raises(ValueError, match="Received: stages=1, minibatches=0"):
-        one_forward_one_backward(1, 0)
 
 
 def test_literal_rounds():

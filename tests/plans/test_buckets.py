@@ -66,12 +66,3 @@ def test_each_tensor_is_in_one_bucket_of_one_dtype_within_the_threshold(tensors,
     for bucket in buckets:
         assert len({dtypes[index] for index in bucket}) == 1
         assert len(bucket) == 1 or sum(sizes_bytes[index] for index in bucket) <= fusion_bytes
-
-
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [(([1], [F, F], 8), "1 sizes_bytes and 2 dtypes"), (([1], [F], -1), "Received: fusion_bytes=-1")],
-)
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
-        plan_buckets(*arguments)

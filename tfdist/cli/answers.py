@@ -177,12 +177,10 @@ def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, networ
 
 def draw(sums_s: Mapping[int, Mapping[str, float]], model: str, path: pathlib.Path) -> None:
     """Draws what `sum_times` has found."""
-    import matplotlib
+    from matplotlib.figure import Figure
 
-    matplotlib.use("Agg")
-    import matplotlib.pyplot as plt
-
-    figure, panel = plt.subplots(figsize=(7, 4.5), layout="constrained")
+    figure = Figure(figsize=(7, 4.5), layout="constrained")
+    panel = figure.subplots()
     for name in dict.fromkeys(name for times_s in sums_s.values() for name in times_s):
         points = [(ranks, times_s[name]) for ranks, times_s in sums_s.items() if name in times_s]
         panel.plot(*zip(*points, strict=True), marker="o", markersize=3, label=name)
@@ -190,7 +188,6 @@ def draw(sums_s: Mapping[int, Mapping[str, float]], model: str, path: pathlib.Pa
     panel.set_xscale("log", base=2)
     panel.legend()
     figure.savefig(path, dpi=120)
-    plt.close(figure)
 
 
 def _table(title: str, caption: str, *columns: str | Column) -> Table:

@@ -1,5 +1,6 @@
 """`tfdist plan`: how long the sum of a model's gradients will take."""
 
+import importlib.util
 import json
 import os
 import pathlib
@@ -52,6 +53,8 @@ def plan(
     said: dict[str, answers.Answer] = {}
     try:
         check_model(model)
+        if plot is not None and importlib.util.find_spec("matplotlib") is None:
+            raise ValueError("--plot draws with matplotlib: pip install 'tfdist[report]'. Received: no matplotlib.")
         _check_is_used({"--hosts": None if pipeline else hosts, "--memory-gb": memory_gb, "--slots": slots}, advised=advised)
         found = read_network(network, gbit_per_s) if network else find_network(gbit_per_s)
         exchange_s = _measure_exchange(step_s) if advised and not network else 0.0

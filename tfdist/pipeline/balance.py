@@ -6,6 +6,7 @@ import timeit
 from collections.abc import Sequence
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 
@@ -27,7 +28,7 @@ def stage_starts(model: Any, stages: int, balance: str | Sequence[int]) -> list[
             )
         return [0, *itertools.accumulate(balance[:-1])]
     if balance == "parameters":
-        return partition([float(call.layer.count_params()) for call in calls], stages)
+        return partition([float(call.num_weights) for call in calls], stages)
     if balance == "time":
         return partition(layer_times(model), stages)
     raise ValueError(f'`balance` must be "time", "parameters" or a list. Received: balance={balance!r}.')
@@ -40,8 +41,6 @@ def layer_times(model: Any) -> list[float]:
 
 def time_passes(inputs: list[Any], outputs: list[Any], rows: int = _BATCH) -> float:
     """The median seconds of a forward and a backward pass between some symbolic tensors of a model."""
-    import keras
-
     part = keras.Model(inputs, outputs)
     given = [_sample(tensor, rows) for tensor in inputs]
 

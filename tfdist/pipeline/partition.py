@@ -22,7 +22,7 @@ def partition(costs: Sequence[float], stages: int) -> list[int]:
         The first layer of each stage; the first is 0.
 
     Raises:
-        ValueError: If there are more stages than layers, or a cost is negative.
+        ValueError: If there are more stages than layers.
 
     Example:
         >>> partition([1.0, 1.0, 4.0, 1.0, 1.0, 1.0], 3)
@@ -30,8 +30,6 @@ def partition(costs: Sequence[float], stages: int) -> list[int]:
     """
     if not 1 <= stages <= len(costs):
         raise ValueError(f"Each stage has a layer or more. Received: stages={stages}, layers={len(costs)}.")
-    if min(costs) < 0:
-        raise ValueError(f"The cost of a layer is 0 or more. Received: costs[{list(costs).index(min(costs))}]={min(costs)}.")
     before = [0.0, *itertools.accumulate(costs)]
     # For the first n layers in k stages: the slowest stage, the sum of squares, and the starts of the stages.
     best: dict[int, tuple[float, float, list[int]]] = {0: (0.0, 0.0, [])}

@@ -136,7 +136,7 @@ class PipelineModel(keras.Model):
         # Keras would count the weights and losses of what it finds in attributes twice.
         self._hidden = SimpleNamespace(plain=model, devices=places, cut=parts, owners=owners, sizes=sizes)
         self._hidden.engine = self._hidden.iterator = None
-        self._hidden.ahead = None, None
+        self._hidden.ahead, self._hidden.trained = (None, None), set(map(id, model.trainable_weights))
         self._extra_losses: list[Any] | None = None
         self.built = True
 
@@ -169,6 +169,11 @@ class PipelineModel(keras.Model):
         return 0 if self._hidden.engine is None else int(self._hidden.engine.waiting_weight_bytes)
 
     def compile(self, optimizer: Any = "rmsprop", *args: Any, **kwargs: Any) -> None:
+        if set(map(id, self._hidden.plain.trainable_weights)) != self._hidden.trained:
+            raise ValueError(
+                "A pipeline trains a copy of the model that it was given: to freeze or unfreeze layers of that, make a new one, "
+                f"PipelineModel(model.unpipelined()). Received: {self._hidden.plain.name!r} with other trainable weights."
+            )
         super().compile(optimizer, *args, **{**kwargs, "jit_compile": False})
         self._hidden.engine = None
 

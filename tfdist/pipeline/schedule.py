@@ -49,7 +49,6 @@ def gpipe(stages: int, minibatches: int) -> list[Slot]:
     Reference:
         Huang et al. 2018, arXiv 1811.06965, figure 2. There the backward passes come in the opposite order; the sum is the same.
     """
-    _check(stages, minibatches)
     forward = [Slot(m + k, k, FORWARD, m) for m in range(minibatches) for k in range(stages)]
     start = minibatches + stages - 1
     backward = [Slot(start + m + stages - 1 - k, k, BACKWARD, m) for m in range(minibatches) for k in range(stages)]
@@ -77,7 +76,6 @@ def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
     Reference:
         Harlap et al. 2018 (PipeDream), arXiv 1806.03377, section 3.2; Chen, Yang and Cheng 2018 (SpecTrain), arXiv 1809.02839.
     """
-    _check(stages, minibatches)
     slots = []
     for i in range(minibatches):
         slots += [Slot(2 * i + k, k, FORWARD, i) for k in range(stages)]
@@ -107,7 +105,6 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
     Reference:
         Narayanan et al. 2021 (PipeDream-Flush), arXiv 2006.09503, figure 2, has N - k of them.
     """
-    _check(stages, minibatches)
     left = [collections.deque(_in_turns(2 * (stages - k) - 1, minibatches)) for k in range(stages)]
     done: set[tuple[int, str, int]] = set()
     slots: list[Slot] = []
@@ -192,8 +189,3 @@ def draw(slots: Iterable[Slot]) -> str:
     stages, clocks = (1 + max(getattr(slot, name) for slot in slots) for name in ("stage", "clock"))
     rows = (" ".join(cells.get((stage, clock), ".").rjust(width) for clock in range(clocks)) for stage in range(stages))
     return "\n".join(f"stage {stage}  {row}" for stage, row in enumerate(rows))
-
-
-def _check(stages: int, minibatches: int) -> None:
-    if stages < 1 or minibatches < 1:
-        raise ValueError(f"A pipeline has a stage and a minibatch or more. Received: stages={stages}, minibatches={minibatches}.")

@@ -57,12 +57,6 @@ def plan_buckets(
         when a cycle ends; here the plan is the same on every rank by construction. A short first bucket: Li et al. 2020, arXiv
         2006.15704, section 4.2.
     """
-    if len(sizes_bytes) != len(dtypes):
-        raise ValueError(
-            f"Each tensor needs a size and a dtype. Received: {len(sizes_bytes)} sizes_bytes and {len(dtypes)} dtypes."
-        )
-    if fusion_bytes < 0:
-        raise ValueError(f"`fusion_bytes` must be 0 or more, since it is a size. Received: fusion_bytes={fusion_bytes}.")
     buckets: list[list[int]] = []
     open_buckets: dict[str, tuple[list[int], int]] = {}
     for index in reversed(range(len(sizes_bytes))):

@@ -13,11 +13,15 @@ from tfdist._keras.version import KERAS_3
 
 
 class LayerCall(NamedTuple):
-    """One call of a layer in a model."""
+    """One call of a layer in a model, or with Keras 3 of an operation, as the `+` of a residual."""
 
     layer: Any
     inputs: list[Any]
     outputs: list[Any]
+
+    @property
+    def num_weights(self) -> int:
+        return int(self.layer.count_params()) if isinstance(self.layer, keras.layers.Layer) else 0
 
 
 def layer_calls(model: Any) -> list[LayerCall]:
@@ -65,7 +69,7 @@ def copy_on_devices(model: Any, devices: Mapping[str, str], placing_on: Callable
 
     def copy(layer: Any) -> Any:
         device = devices.get(layer.name)
-        if device is None:
+        if device is None or not isinstance(layer, keras.layers.Layer):
             return layer.__class__.from_config(layer.get_config())
         with placing_on(device):
             made = layer.__class__.from_config(layer.get_config())
@@ -88,7 +92,7 @@ def copy_on_devices(model: Any, devices: Mapping[str, str], placing_on: Callable
 def _check_sharing(model: Any) -> None:
     owners: dict[int, Any] = {}
     for layer in {id(call.layer): call.layer for call in layer_calls(model)}.values():
-        for variable in layer.trainable_variables:
+        for variable in getattr(layer, "trainable_variables", ()):
             owner = owners.setdefault(id(variable), layer)
             if owner is not layer:
                 raise ValueError(

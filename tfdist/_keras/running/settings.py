@@ -13,7 +13,7 @@ from tfdist._keras.variables import model_variables, name_and_shape
 _STEERING = ("EarlyStopping", "LearningRateScheduler", "ReduceLROnPlateau", "TerminateOnNaN")
 _ARGUMENTS = (
     *("batch_size", "epochs", "initial_epoch", "steps_per_epoch", "steps"),
-    *("validation_steps", "validation_freq", "shuffle"),
+    *("validation_steps", "validation_freq", "shuffle", "class_weight"),
 )
 _NUMBERED = ("name", "build_config", "shared_object_id", "inbound_nodes", "input_layers", "output_layers")
 """What has names in it that Keras numbers by the order in which a process makes layers, of all its models."""
@@ -65,7 +65,7 @@ def _without_rates(config: Any) -> Any:
 
 def _arguments(call: Call) -> dict[str, Any]:
     given = call.arguments
-    plain = {name: given[name] for name in _ARGUMENTS if name in given}
+    plain = {name: _describe(given[name]) for name in _ARGUMENTS if name in given}
     if call.method == "fit":
         plain["validation"] = bool(given.get("validation_split")) or given.get("validation_data") is not None
     callbacks = given.get("callbacks")

@@ -21,9 +21,10 @@ def training_state(model: Any, ranks: Any) -> dict[str, np.ndarray]:
     """The values of a model's and its built optimizer's variables, and random states; all ranks must call it.
 
     They are the same on all ranks: "v0", "v1" ... for variables, "own3" with a row for each rank where each has its own; "random";
-    "trained0" ... for what each further optimizer is to be built with.
+    where there are several optimizers, "trained0" ... for what each was built with.
     """
-    arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in enumerate(more_optimizers(model))}
+    several = enumerate(_optimizers(model)) if more_optimizers(model) else ()
+    arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in several if hasattr(each, "build")}
     for index, variable in enumerate(training_variables(model)):
         ownership = ownership_of(variable)
         arrays[f"{ownership.key}{index}"] = ownership.save(variable, ranks)
@@ -43,8 +44,9 @@ def is_finite(model: Any) -> bool:
 def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> None:
     """Gives variables and random states the values that `training_state` returned, on any number of ranks."""
     with model.distribute_strategy.scope():
-        for number, optimizer in enumerate(more_optimizers(model)):
-            if weights := [model.weights[index] for index in arrays[f"trained{number}"]]:
+        for number, optimizer in enumerate(_optimizers(model)):
+            places = arrays.get(f"trained{number}")
+            if weights := list(model.trainable_variables) if places is None else [model.weights[index] for index in places]:
                 build(optimizer, weights)
     for index, variable in enumerate(training_variables(model)):
         name, ownership = saved_by(arrays.keys(), index)

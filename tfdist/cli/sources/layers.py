@@ -15,7 +15,7 @@ def measure_layers(model: Any) -> Profile:
     """Runs the layers of a Sequential or Functional model forward and backward, each alone and all together."""
     few_s, many_s = (time_passes(*model_ends(model), rows) for rows in (_FEW, _MANY))
     row_s = max(0.0, (many_s - few_s) / (_MANY - _FEW))
-    layer_bytes = [4.0 * call.layer.count_params() for call in layer_calls(model)]
+    layer_bytes = [4.0 * call.num_weights for call in layer_calls(model)]
     return Profile(layer_times(model), layer_bytes, row_bytes(model), max(0.0, few_s - _FEW * row_s), row_s)
 
 

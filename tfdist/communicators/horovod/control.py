@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import psutil
 import tensorflow as tf
 
 from tfdist.communicators.control import Control
@@ -99,5 +98,7 @@ def _connect(hvd: Any, rank: int, size: int) -> Mesh | None:
 
 def _own_host() -> str:
     """This host's address on the network that Horovod was told to take, if any."""
+    import psutil  # Horovod brings it, and this module is imported without Horovod too
+
     found = psutil.net_if_addrs().get(os.environ.get("HOROVOD_GLOO_IFACE", "").split(",")[0], [])
     return next((each.address for each in found if each.family.name == "AF_INET"), "")
