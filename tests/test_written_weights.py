@@ -9,6 +9,7 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
+from tfdist._keras.variables import unwrap
 
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
 Y = X.sum(1, keepdims=True)
@@ -47,6 +48,25 @@ def test_a_gradient_step_by_hand_is_that_of_one_process():
     for compiled in ({}, {"run_eagerly": True}):
         for found, other in zip(train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True):
             np.testing.assert_allclose(found, other, atol=1e-5)
+
+
+class Rows(keras.Sequential):
+    def train_step(self, data):
+        table = unwrap(self.trainable_weights[0])
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data)))
+        slices = tape.gradient(loss, table)
+        table.scatter_sub(tf.IndexedSlices(0.1 * slices.values, slices.indices))
+        return {"loss": loss}
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_so_is_one_of_some_rows_of_an_embedding():
+    with HierarchicalStrategy().scope():
+        model = Rows([keras.Input((), dtype="int32"), keras.layers.Embedding(5, 1, embeddings_initializer="ones")])
+        model.compile("sgd")
+    model.fit(tf.data.Dataset.range(4, output_type=tf.int32).batch(4), shuffle=False, verbose=0)
+    np.testing.assert_allclose(model.get_weights()[0].ravel(), [0.95] * 4 + [1], atol=1e-6)
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -87,7 +87,7 @@ class Preparation:
         check_shuffle(dataset is not None and unseeded_shuffle(dataset))
         if call is not None:
             settings |= call_settings(call)
-            if dataset is None or is_client or is_own(call.arguments.get("x")):
+            if dataset is None or getattr(apart, "reads_own_data", False) or is_own(call.arguments.get("x")):
                 settings[call.method].pop("class_weight", None)  # each rank may have counted the classes of its own rows
             if not self._are_optimizers_alike(call):
                 settings["optimizer"].pop("learning_rate", None)  # that of rank 0 is taken, with all else that it has loaded

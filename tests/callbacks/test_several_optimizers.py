@@ -73,6 +73,18 @@ def test_the_compiled_one_may_train_a_part(wrap, tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Partly, epochs=2))
 
 
+def test_one_may_scale_the_loss(tmp_path):
+    class Scaled(Pair):
+        def compiled_with(self):
+            self.first = keras.mixed_precision.LossScaleOptimizer(self.first, initial_scale=1.0)
+            return "rmsprop"
+
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, CheckpointAndResume(tmp_path), kind=Scaled)
+    resumed = train(strategy, CheckpointAndResume(tmp_path), kind=Scaled, epochs=2)
+    np.testing.assert_array_equal(resumed, train(strategy, kind=Scaled, epochs=2))
+
+
 @pytest.mark.parametrize(("every_steps", "kept_rows"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
 def test_all_go_back(every_steps, kept_rows):
     strategy, broken = tfdist.HierarchicalStrategy(), X.copy()

@@ -125,6 +125,16 @@ def test_a_round_that_was_cut_off_is_done_again():
     np.testing.assert_array_equal(run("parts"), whole)
 
 
+@of_keras_3
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_client_may_weigh_its_classes():
+    strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging())
+    model, (x, _) = linear_model(strategy), clients()[strategy.rank]
+    weights = {0: 1.0, 1: 2.0 + strategy.rank}
+    model.fit(x, np.ones(len(x)), batch_size=BATCH, class_weight=weights, validation_data=some_rows(8), verbose=0)
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+
+
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_needs_common_steps_is_refused():
     model = linear_model(tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=datasets())))

@@ -44,6 +44,7 @@ class Endpoint(keras.layers.Layer):
     def call(self, inputs):
         self.add_loss(0.03 * tf.square(self.table))
         self.add_loss(0.05 * tf.reduce_sum(tf.square(self.table), 1))
+        self.add_loss(0.02 * tf.square(self.table + tf.random.normal((4, 2), stddev=1e-9)))  # of weights that are sampled
         self.add_loss(0.1 * tf.reduce_sum(inputs**2, 1, keepdims=True))
         self.add_loss(0.01 * tf.reduce_mean(tf.concat([inputs, inputs**2, inputs**3], 1), 0))  # one for each column
         self.add_loss(0.02 * tf.concat([inputs**2, inputs], 1))  # several for each row

@@ -80,7 +80,7 @@ def optimizer_variables(optimizer: Any) -> list[Any]:
 
 def ops_behind(value: Any) -> set[Any]:
     """The operations of a graph that a value is computed by, back to variables, inputs and gradients; none outside of graphs."""
-    new, found = {value.op} if tf.is_symbolic_tensor(value) else set(), set()
+    new, found = {part.op for part in tf.nest.flatten(value, expand_composites=True) if tf.is_symbolic_tensor(part)}, set()
     while new:
         found |= new
         new = {tensor.op for op in new if "gradient_tape/" not in op.name for tensor in op.inputs} - found
@@ -88,9 +88,9 @@ def ops_behind(value: Any) -> set[Any]:
 
 
 def is_of_replica(value: Any) -> bool:
-    """Whether a value of a graph is made of rows, gradients or random numbers, and not of variables and constants alone."""
+    """Whether a value of a graph is made of rows or gradients, and not of variables, constants and noise alone."""
     is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops_behind(value))
-    return is_given or any(re.search("GetNext|Random|gradient_tape/", f"{op.type} {op.name}") for op in ops_behind(value))
+    return is_given or any(re.search("GetNext|gradient_tape/", f"{op.type} {op.name}") for op in ops_behind(value))
 
 
 def variable_path(variable: Any) -> str:

@@ -246,14 +246,10 @@ def _mend_tapes() -> None:
         may_be = output_gradients is None and any(tf.is_tensor(loss) and loss.shape.rank != 0 for loss in targets)
         if may_be and in_replica() and ranks().averages:
             if all(isinstance(unwrap(source), tf.Variable) for source in tf.nest.flatten(sources)):
-                output_gradients = [_unweighted(loss) for loss in targets]
+                output_gradients = [tf.ones_like(loss) * tf.cast(_factor(loss), loss.dtype) for loss in targets]
         return original(self, target, sources, output_gradients, *args, **kwargs)
 
     tf.GradientTape.gradient = gradient
-
-
-def _unweighted(loss: Any) -> Any:
-    return tf.ones_like(loss) * tf.cast(_factor(loss), loss.dtype)
 
 
 def _factor(loss: Any) -> Any:

@@ -30,7 +30,8 @@ def index_of(optimizer: Any, variable: Any) -> int:
 
 def keys_of(optimizer: Any) -> list[Any]:
     """By what an optimizer knows the variables that it was built with, in their order; none before it is built."""
-    return list(getattr(optimizer, "_trainable_variables_indices" if KERAS_3 else "_index_dict", ()))
+    name = "_trainable_variables_indices" if KERAS_3 else "_index_dict"
+    return next((list(vars(each)[name]) for each in nested(optimizer) if vars(each).get(name)), [])
 
 
 def slots_of(optimizer: Any) -> list[tuple[Any, Any]]:

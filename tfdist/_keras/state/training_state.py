@@ -46,8 +46,9 @@ def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> N
     with model.distribute_strategy.scope():
         for number, optimizer in enumerate(_optimizers(model)):
             places = arrays.get(f"trained{number}")
-            if weights := list(model.trainable_variables) if places is None else [model.weights[index] for index in places]:
-                build(optimizer, weights)
+            weights = list(model.trainable_variables) if places is None else [model.weights[index] for index in places]
+            for each in nested(optimizer) if weights else ():  # Keras 2's loss scale does not build the one inside it
+                build(each, weights)
     for index, variable in enumerate(training_variables(model)):
         name, ownership = saved_by(arrays.keys(), index)
         saved = arrays[name]
