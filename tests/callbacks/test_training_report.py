@@ -203,7 +203,8 @@ def test_slow_input_is_told():
     assert tell_input(last) in pathlib.Path("slow", "report.html").read_text()
     # Batches to validate on are no part of a step.
     report = TrainingReport("fast")
-    fit_batches(HierarchicalStrategy(), slow_batches(0), [SlowStep(), report], validation_data=slow_batches(0.05))
+    fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)  # a call of Python takes 2 ms
+    fit_batches(HierarchicalStrategy(), fast, [SlowStep(), report], validation_data=slow_batches(0.05))
     assert report.get_state()["rows"][-1]["input_s"] < 0.003
     assert len(lines) == 1
     assert "waits for its input" not in pathlib.Path("fast", "report.html").read_text()
