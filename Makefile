@@ -9,7 +9,7 @@ BRIEF ?=
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons lint horovod ray-test spark-test slurm-test docs bench bench-quick soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs bench bench-quick soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -51,6 +51,10 @@ lint: .venv/tested ## Check style, types and the direction of imports
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
 	.venv/bin/lint-imports
+
+lint-copies: .venv/ready ## Name six lines or more of code that stand in two files of the package; installs pylint
+	.venv/bin/python -m pip install --quiet 'pylint>=3'
+	.venv/bin/pylint --disable=all --enable=duplicate-code --min-similarity-lines=5 --score=n tfdist callbacks
 
 docs: .venv/ready ## Build the documentation; warnings fail
 	.venv/bin/python -m pip install --quiet -e '.[docs]'
