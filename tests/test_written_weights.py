@@ -1,6 +1,7 @@
 """What a step writes into weights without an optimizer must not let ranks come apart in silence."""
 
 import logging
+from unittest import mock
 
 import keras
 import numpy as np
@@ -9,6 +10,7 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
+from tfdist._extended import extended
 from tfdist._keras.variables import unwrap
 
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
@@ -48,6 +50,33 @@ def test_a_gradient_step_by_hand_is_that_of_one_process():
     for compiled in ({}, {"run_eagerly": True}):
         for found, other in zip(train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True):
             np.testing.assert_allclose(found, other, atol=1e-5)
+
+
+class Perturbed(keras.Sequential):
+    """Steps away along its gradient and back, as sharpness-aware minimization does, and then by its optimizer."""
+
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
+        pairs = list(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights, strict=True))
+        for gradient, weight in pairs:
+            weight.assign_add(gradient)
+            weight.assign_sub(gradient)
+        self.optimizer.apply_gradients(pairs)
+        return {"loss": loss}
+
+
+@on_ranks(Layout(1, 2))
+def test_weights_that_an_optimizer_updates_are_not_sent_once_more():
+    sent, put_together = [], extended.put_together
+
+    def noting(step, ranks):
+        put_together(step, ranks)
+        sent.append((len(step.by_hand), sum(variable.trainable for variable in step.written.values())))
+
+    with mock.patch.object(extended, "put_together", noting):
+        train(HierarchicalStrategy(), Perturbed)
+    assert max(sent) == (2, 0)
 
 
 class Rows(keras.Sequential):
