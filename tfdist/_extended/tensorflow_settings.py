@@ -14,9 +14,9 @@ from tensorflow.python.framework import random_seed
 from tensorflow.python.ops import gen_nn_ops
 from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
-from tfdist._keras.losses.replicas import in_replica, seed_offset
+from tfdist._keras.losses.replicas import in_replica
 from tfdist._keras.saving import is_local, write_and_move
-from tfdist._keras.state.random_states import random_state, set_random_state
+from tfdist._keras.state.random_states import random_state, seed_offset, set_random_state
 from tfdist.agreement import Agreement
 from tfdist.communicators.control import Control
 from tfdist.ranks.world import World

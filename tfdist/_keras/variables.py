@@ -64,6 +64,11 @@ def training_variables_of(model: Any) -> list[Any]:
     return all_variables(model) + [variable for each in more_optimizers(model) for variable in optimizer_variables(each)]
 
 
+def optimizers_of(model: Any) -> list[Any]:
+    """The one that a model was compiled with, then all others that it has."""
+    return [model.optimizer, *more_optimizers(model)]
+
+
 def more_optimizers(model: Any) -> list[Any]:
     """Those that a model of the user's has besides the one that it was compiled with, as the two of a GAN."""
     given = vars(model).values()
@@ -87,10 +92,11 @@ def ops_behind(value: Any) -> set[Any]:
     return found
 
 
-def is_of_replica(value: Any) -> bool:
+def depends_on_rows(value: Any) -> bool:
     """Whether a value of a graph is made of rows or gradients, and not of variables, constants and noise alone."""
-    is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops_behind(value))
-    return is_given or any(re.search("GetNext|gradient_tape/", f"{op.type} {op.name}") for op in ops_behind(value))
+    ops = ops_behind(value)
+    is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
+    return is_given or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
 
 
 def variable_path(variable: Any) -> str:

@@ -16,7 +16,7 @@ from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.optimizers.sharded import sum_for_owners
 from tfdist._keras.optimizers.wrapper import Wrapper
 from tfdist._keras.running.calls import current_call, is_jit_compiled
-from tfdist._keras.variables import first_copy, more_optimizers, unwrap, variable_path
+from tfdist._keras.variables import first_copy, optimizers_of, unwrap, variable_path
 from tfdist.arguments import check_number
 from tfdist.optimizers.kronecker.blocks import block_of
 from tfdist.optimizers.kronecker.curvature import Curvature, sum_over_owners
@@ -135,7 +135,7 @@ class KFAC(Wrapper):
             raise ValueError("K-FAC inverts its factors outside of what XLA compiles: pass `jit_compile=False` to `compile`.")
         if call is not None:
             _check_losses(call.model)
-        around = self._around() if call is None else [call.model.optimizer, *more_optimizers(call.model)]
+        around = self._around() if call is None else optimizers_of(call.model)
         scale = scale_around(self, around)
         divisor = 1.0 if scale is None else first_copy(scale).read_value()
         damping = self._now(self.damping)

@@ -19,7 +19,7 @@ class Step:
         averages: Whether gradients are averaged over the rows of replicas, and not summed.
         is_of_keras: Whether a method of a model does it, and no loop of the user's.
         summed_to: The first of the variables whose gradients were summed last.
-        summed: The ids of all such variables.
+        summed: The ids of all variables whose gradients were summed.
         by_hand: Trainable variables into which replicas wrote something of their own rows, by id.
         kept: What compression keeps of them.
     """

@@ -19,7 +19,7 @@ from tfdist._keras.running.calls import Call
 from tfdist._keras.running.steps import repeat_steps
 from tfdist._keras.state.ownership import EACH, own, ownership_of, SAME
 from tfdist._keras.state.training_state import training_variables
-from tfdist._keras.variables import first_copy, more_optimizers, unwrap
+from tfdist._keras.variables import first_copy, optimizers_of, unwrap
 from tfdist.collectives.kept import Kept
 from tfdist.communicators.group import Group
 from tfdist.sync.local_sgd import LocalSGD
@@ -69,7 +69,7 @@ class Rounds(Apart):
 
     def begin_steps(self, model: Any) -> None:
         super().begin_steps(model)
-        optimizers = (model.optimizer, *more_optimizers(model)) if self._sync.start_step else ()
+        optimizers = optimizers_of(model) if self._sync.start_step else ()
         steps_together = max((int(tf.convert_to_tensor(optimizer.iterations)) for optimizer in optimizers), default=0)
         self._is_apart = bool(model.built and model.trainable_weights) and steps_together >= self._sync.start_step
         if self._is_apart and not self.steps:
@@ -126,7 +126,7 @@ class Rounds(Apart):
         return [slot for outer in outers for slot in outer.slots()]
 
     def _own_slots(self, model: Any) -> None:
-        for optimizer in (model.optimizer, *more_optimizers(model)):
+        for optimizer in optimizers_of(model):
             self._check_optimizer(optimizer)
             if any(getattr(each, "use_ema", False) for each in nested(optimizer)):
                 raise ValueError(

@@ -6,7 +6,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
 from tfdist._keras.state.ownership import Owned, Ownership, SAME
-from tfdist._keras.variables import is_of_replica, ops_behind
+from tfdist._keras.variables import depends_on_rows, ops_behind
 
 
 class _Replicated:
@@ -115,7 +115,7 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             step.written.setdefault(id(self), self)
             if step.is_apart and not self.trainable:  # no other rank's rows come in place of its own
                 return _update_with_rows(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
-        elif step.averages and is_of_replica(value):
+        elif step.averages and depends_on_rows(value):
             step.by_hand.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 from tfdist._keras.losses.metrics import following_outputs, mend_means
 from tfdist._keras.losses.replicas import in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
-from tfdist._keras.variables import is_of_replica, unwrap
+from tfdist._keras.variables import depends_on_rows, unwrap
 from tfdist._keras.version import KERAS_3
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
@@ -154,7 +154,7 @@ def _counting_rows(aggregate: Callable[..., Any]) -> Callable[..., Any]:
         if not shape.rank or not in_replica():
             return found
         # A regulariser may leave a value for each weight, in as many rows as a batch has: it is made of variables alone.
-        is_of_rows = shape[1:].num_elements() == 1 if tf.executing_eagerly() else is_of_replica(loss)
+        is_of_rows = shape[1:].num_elements() == 1 if tf.executing_eagerly() else depends_on_rows(loss)
         return found * tf.cast(_factor(loss), found.dtype) if is_of_rows else found
 
     return aggregate_rows

@@ -11,7 +11,6 @@ import tensorflow as tf
 
 from tfdist.inputs.functions import trace, why_not_row_wise
 
-_BETWEEN_SEEDS = 1_000_003  # seeds that a user gives are often one apart
 _thread = threading.local()
 _found: "weakref.WeakKeyDictionary[Any, str]" = weakref.WeakKeyDictionary()
 
@@ -42,13 +41,6 @@ def as_one_process() -> Iterator[None]:
         yield
     finally:
         _thread.is_alone = before
-
-
-def seed_offset() -> int:
-    """What a replica adds to seeds, so that each draws other numbers; nothing for what is drawn once, by `tf.init_scope`."""
-    step = ranks().step if in_replica() else None
-    is_once = step is None or (step.graph.building_function and tf.executing_eagerly())
-    return 0 if is_once else int(ranks().first_stream + ranks().replica) * _BETWEEN_SEEDS
 
 
 def why_whole_batch(loss: Any, y_true: Any, y_pred: Any) -> str:

@@ -28,7 +28,7 @@ def index_of(optimizer: Any, variable: Any) -> int:
         ) from None
 
 
-def keys_of(optimizer: Any) -> list[Any]:
+def variable_keys(optimizer: Any) -> list[Any]:
     """By what an optimizer knows the variables that it was built with, in their order; none before it is built."""
     name = "_trainable_variables_indices" if KERAS_3 else "_index_dict"
     return next((list(vars(each)[name]) for each in nested(optimizer) if vars(each).get(name)), [])

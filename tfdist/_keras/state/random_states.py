@@ -10,10 +10,11 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.losses.replicas import seed_offset
+from tfdist._keras.losses.replicas import in_replica, ranks
 
 _PYTHON, _NUMPY = 625, 624
 _GAUSS = 1
+_BETWEEN_SEEDS = 1_000_003  # seeds that a user gives are often one apart
 
 
 def random_state() -> np.ndarray:
@@ -28,6 +29,13 @@ def set_random_state(state: np.ndarray) -> None:
     random.setstate((3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss)))
     keys, (place, has_gauss, cached) = rest[:_NUMPY], rest[_NUMPY:]
     np.random.set_state(("MT19937", keys.astype(np.uint32), int(place), int(has_gauss), float(cached)))
+
+
+def seed_offset() -> int:
+    """What a replica adds to seeds, so that each draws other numbers; nothing for what is drawn once, by `tf.init_scope`."""
+    step = ranks().step if in_replica() else None
+    is_once = step is None or (step.graph.building_function and tf.executing_eagerly())
+    return 0 if is_once else int(ranks().first_stream + ranks().replica) * _BETWEEN_SEEDS
 
 
 def mend_seeds() -> None:

@@ -9,10 +9,10 @@ from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.optimizers.applying import build
 from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.optimizers.rates import has_number_as_rate, rate_variable
-from tfdist._keras.optimizers.slots import forget, keys_of
+from tfdist._keras.optimizers.slots import forget, variable_keys
 from tfdist._keras.state.ownership import EACH, Owned, ownership_of, saved_by
 from tfdist._keras.state.random_states import random_state, set_random_state
-from tfdist._keras.variables import all_copies, fill, first_copy, more_optimizers, name_and_shape, optimizer_variables, unwrap
+from tfdist._keras.variables import all_copies, fill, first_copy, name_and_shape, optimizer_variables, optimizers_of, unwrap
 from tfdist._keras.version import KERAS_3
 from tfdist.ranks.ranks import ranks_of
 
@@ -23,7 +23,7 @@ def training_state(model: Any, ranks: Any) -> dict[str, np.ndarray]:
     They are the same on all ranks: "v0", "v1" ... for variables, "own3" with a row for each rank where each has its own; "random";
     where there are several optimizers, "trained0" ... for what each was built with.
     """
-    several = enumerate(_optimizers(model)) if more_optimizers(model) else ()
+    several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
     arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in several if hasattr(each, "build")}
     for index, variable in enumerate(training_variables(model)):
         ownership = ownership_of(variable)
@@ -44,7 +44,7 @@ def is_finite(model: Any) -> bool:
 def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> None:
     """Gives variables and random states the values that `training_state` returned, on any number of ranks."""
     with model.distribute_strategy.scope():
-        for number, optimizer in enumerate(_optimizers(model)):
+        for number, optimizer in enumerate(optimizers_of(model)):
             places = arrays.get(f"trained{number}")
             weights = list(model.trainable_variables) if places is None else [model.weights[index] for index in places]
             for each in nested(optimizer) if weights else ():  # Keras 2's loss scale does not build the one inside it
@@ -77,7 +77,7 @@ def _apart_of(model: Any) -> Any:
 
 def signature(model: Any) -> list[str]:
     """What a checkpoint's variables must be those of."""
-    names = [type(each).__name__ for optimizer in _optimizers(model) for each in nested(optimizer)]
+    names = [type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)]
     return [*names, *(name_and_shape(unwrap(variable)) for variable in _keras_variables(model))]
 
 
@@ -90,7 +90,7 @@ def build_optimizer(model: Any) -> None:
 def training_variables(model: Any) -> list[Any]:
     """The TensorFlow variables of a model and its optimizers, without those of metrics."""
     found = [*map(unwrap, _keras_variables(model))]
-    for optimizer in _optimizers(model):
+    for optimizer in optimizers_of(model):
         found += optimizer_variables(optimizer)
         # Keras 2 does not count the learning rate and the loss scale among an optimizer's variables.
         found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
@@ -98,19 +98,15 @@ def training_variables(model: Any) -> list[Any]:
     return list({id(variable): variable for variable in found}.values())
 
 
-def _optimizers(model: Any) -> list[Any]:
-    return [model.optimizer, *more_optimizers(model)]
-
-
 def _trained_by(optimizer: Any, model: Any) -> list[int]:
     """The places among a model's weights of those that an optimizer was built with, in its order."""
     places = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
-    if not places.keys() >= set(keys_of(optimizer)):
+    if not places.keys() >= set(variable_keys(optimizer)):
         raise ValueError(
             "A checkpoint holds a model's weights, and this optimizer trains another variable: make it by `add_weight`, or keep "
             f"its layer in the model. Received: {type(optimizer).__name__} of {type(model).__name__}."
         )
-    return [places[key] for key in keys_of(optimizer)]
+    return [places[key] for key in variable_keys(optimizer)]
 
 
 def _keras_variables(model: Any) -> list[Any]:
@@ -133,7 +129,8 @@ class Snapshot:
         # TensorFlow copies a buffer only when it is written to while somebody holds it.
         self._values = [(copy, tf.identity(copy)) for variable in variables for copy in all_copies(variable)]
         self._kept = getattr(ranks_of(model.distribute_strategy), "kept", None)
-        self._strategy, self._unbuilt = model.distribute_strategy, [each for each in more_optimizers(model) if not keys_of(each)]
+        self._strategy = model.distribute_strategy
+        self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
 
     def restore(self) -> None:
         for optimizer in self._unbuilt:  # only its first step said for which weights it needs slots
