@@ -1,6 +1,6 @@
 """All benchmarks on this machine, one after the other.
 
-    sudo make bench                                       about 150 minutes; those between test hosts need root
+    sudo make bench                                       115 to 150 minutes; those between test hosts need root
     sudo .venv/bin/python benchmarks/all.py input idle    some of them
 
 Goes on when one fails, and names those that have failed in the end.
