@@ -9,7 +9,7 @@ BRIEF ?=
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs bench bench-quick soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -60,7 +60,10 @@ docs: .venv/ready ## Build the documentation; warnings fail
 	.venv/bin/python -m pip install --quiet -e '.[docs]'
 	.venv/bin/python -m sphinx -W --keep-going -b html docs docs/_build/html
 
-bench: .venv/tested .venv-addons/tested .venv-peers/ready ## Run all benchmarks, about 150 minutes; those between test hosts need root
+pictures: .venv/ready ## Draw the pictures of the quick start and of two guides from jobs, about 3 minutes
+	.venv/bin/python tools/pictures.py
+
+bench: .venv/tested .venv-addons/tested .venv-peers/ready ## Run all benchmarks, 115 to 150 minutes; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
 
 bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, about 5 minutes; those between test hosts need root

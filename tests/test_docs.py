@@ -14,6 +14,7 @@ from tfdist.cli.app import app
 
 ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
 # What a page says that its script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
 BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
@@ -35,12 +36,12 @@ def test_block_runs(page, block, tmp_path, monkeypatch):
         assert history.history["val_accuracy"][-1] > ACCURACY[page]
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page.parent.name == "guides"], ids=lambda page: page.name)
-def test_a_guide_begins_with_a_script_and_shows_what_comes_out(page):
+@pytest.mark.parametrize("page", TASKS, ids=lambda page: page.name)
+def test_a_task_begins_with_a_script_and_has_a_picture(page):
     lead, fence, rest = page.read_text().partition("```python")
     assert fence
     assert not re.search(r"^(## |\| |1\. )", lead, re.MULTILINE), "a section, table or list stands before the script"
-    assert "![" in rest or "```text" in rest
+    assert "![" in rest
 
 
 def test_links_between_pages_lead_somewhere():

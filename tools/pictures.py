@@ -1,0 +1,140 @@
+"""Draws what comes out of the quick start, of a run that is killed and started again, and of mistakes by which a job would hang.
+
+    make pictures                        about 3 minutes on two cores
+    python tools/pictures.py resume      one of them
+
+Each is drawn from jobs that run pictured.py, and written to docs/images. Fails if a job does not end as its page says.
+"""
+
+import dataclasses
+import pathlib
+import re
+import subprocess
+import sys
+import tempfile
+import time
+
+import numpy as np
+from matplotlib.figure import Figure
+
+HERE = pathlib.Path(__file__).resolve().parent
+TFDIST = pathlib.Path(sys.executable).with_name("tfdist")
+TOLERANCE = 1e-5
+LOSS_TICKS = (0.05, 0.1, 0.2, 0.5)
+# What happens, and the line by which the job says so.
+ACCIDENTS = {
+    "alone": ("Rank 0 evaluates alone", r"RankMismatchError: Every rank must run the same steps"),
+    "error": ("A callback of rank 1 fails", r"OSError: No space left on device"),
+    "kill": ("Rank 1 is killed", r"Rank 1 on \S+ was killed by SIGKILL"),
+    "stuck": ("Rank 1 stands still for 75 s", r"Rank 0 has waited .*? train_step"),
+}
+
+
+@dataclasses.dataclass
+class Job:
+    """What a job has left: its lines with the time of each, rows of step and loss, and its weights if it came to its end."""
+
+    lines: list[tuple[float, str]]
+    accident_s: float | None
+    ended_s: float
+    steps: np.ndarray | None
+    weights: np.ndarray | None
+
+
+def main():
+    pictures = {picture.__name__: picture for picture in (quick_start, resume, it_hangs)}
+    for name in sys.argv[1:] or pictures:
+        with tempfile.TemporaryDirectory() as folder:
+            pictures[name](pathlib.Path(folder)).savefig(HERE.parent / "docs" / "images" / f"{name}.png", dpi=120)
+
+
+def quick_start(folder):
+    alone = run(folder, 1)
+    figure, panel = one_panel("One script, the same training")
+    panel.plot(*alone.steps.T, color="silver", linewidth=6, label="one process")
+    for size, style in ((2, "-"), (4, ":")):
+        job = run(folder, size)
+        panel.plot(*job.steps.T, style, label=f"{size} processes: {compared(job, alone, TOLERANCE)}")
+    panel.legend()
+    return figure
+
+
+def resume(folder):
+    whole = run(folder, 2)
+    killed = run(folder, 2, "--resume", "--accident=kill", fails=True)
+    again = run(folder, 2, "--resume")
+    if again.steps[0, 0] == 1:
+        sys.exit(f"The job has begun anew:\n{output(again.lines)}")
+    figure, panel = one_panel("Two processes, killed within an epoch and started again")
+    panel.plot(*whole.steps.T, color="silver", linewidth=6, label="never stopped")
+    panel.plot(*killed.steps.T, marker="x", markevery=[-1], markersize=10, label=f"killed after step {killed.steps[-1, 0]:.0f}")
+    label = f"started again, from step {again.steps[0, 0]:.0f}:\n{compared(again, whole, 0)}"
+    panel.plot(*again.steps.T, "--", marker="o", markevery=[0], label=label)
+    panel.legend()
+    return figure
+
+
+def it_hangs(folder):
+    figure = Figure(figsize=(6, 4.4), layout="constrained")
+    panels = figure.subplots(len(ACCIDENTS), sharex=True)
+    for panel, (accident, (title, pattern)) in zip(panels, ACCIDENTS.items(), strict=True):
+        draw_accident(panel, title, pattern, run(folder, 2, f"--accident={accident}", fails=accident != "stuck"))
+    panels[-1].set(xlabel="seconds since it happened")
+    figure.suptitle("What a job of two processes says, and when it is over")
+    return figure
+
+
+def draw_accident(panel, title, pattern, job):
+    """A bar until the job is over, a mark where it says what is wrong, and its words."""
+    said = [(time_s, found.group()) for time_s, line in job.lines if (found := re.search(pattern, line))]
+    if not said:
+        sys.exit(f"{title}, and the job did not say so:\n{output(job.lines)}")
+    said_s, over_s = said[0][0] - job.accident_s, job.ended_s - job.accident_s
+    panel.barh(0, over_s, color="silver")
+    panel.plot(said_s, 0, "o", clip_on=False)
+    panel.text(0, -0.8, said[0][1], color="tab:blue", va="top")
+    end = "ends" if job.weights is None else "trains on, done"
+    panel.set_title(f"{title}: said after {said_s:.1f} s; {end} after {over_s:.1f} s", loc="left", fontsize="medium")
+    panel.set(ylim=(-2, 0.6), yticks=[])
+    panel.spines[["top", "right", "left"]].set_visible(False)
+
+
+def one_panel(title):
+    figure = Figure(figsize=(6, 3.6), layout="constrained")
+    panel = figure.add_subplot(title=title, xlabel="step", ylabel="loss: the epoch's mean so far", yscale="log")
+    panel.set_yticks(LOSS_TICKS, map(str, LOSS_TICKS))
+    panel.minorticks_off()
+    return figure, panel
+
+
+def compared(job, other, tolerance):
+    distance = np.abs(job.weights - other.weights).max()
+    if not distance <= tolerance:
+        sys.exit(f"Two jobs have ended with weights that are {distance:.1e} apart, where {tolerance} is allowed.")
+    return f"weights end within {distance:.1e}" if distance else "the same weights, to the bit"
+
+
+def run(folder, size, *options, fails=False):
+    """Runs a job to its end, and takes what it has written out of the folder, but for its checkpoints."""
+    start = [sys.executable] if size == 1 else [TFDIST, "run", "-np", str(size)]
+    words = [*start, HERE / "pictured.py", *options]
+    with subprocess.Popen(words, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        lines = [(time.time(), line) for line in process.stdout]
+    if bool(process.returncode) != fails:
+        sys.exit(f"A job of {size} with {options} has ended with code {process.returncode}:\n{output(lines)}")
+    accident_s = take(folder / "accident.txt", lambda path: float(path.read_text()))
+    return Job(lines, accident_s, time.time(), take(folder / "steps.txt", np.loadtxt), take(folder / "weights.npy", np.load))
+
+
+def take(path, read):
+    found = read(path) if path.exists() else None
+    path.unlink(missing_ok=True)
+    return found
+
+
+def output(lines):
+    return "".join(line for _, line in lines)
+
+
+if __name__ == "__main__":
+    main()
