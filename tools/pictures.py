@@ -3,7 +3,7 @@
     make pictures                        about 3 minutes on two cores
     python tools/pictures.py resume      one of them
 
-Each is drawn from jobs that run pictured.py, and written to docs/images. Fails if a job does not end as its page says.
+Each is drawn from jobs that run pictures_job.py, and written to docs/images. Fails if a job does not end as its page says.
 """
 
 import dataclasses
@@ -117,7 +117,7 @@ def compared(job, other, tolerance):
 def run(folder, size, *options, fails=False):
     """Runs a job to its end, and takes what it has written out of the folder, but for its checkpoints."""
     start = [sys.executable] if size == 1 else [TFDIST, "run", "-np", str(size)]
-    words = [*start, HERE / "pictured.py", *options]
+    words = [*start, HERE / "pictures_job.py", *options]
     with subprocess.Popen(words, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         lines = [(time.time(), line) for line in process.stdout]
     if bool(process.returncode) != fails:
