@@ -84,6 +84,7 @@ def run(count, work, guests=0, job=lambda control, rank: Alone()):
             result = work(rank, mesh, engine.control, attempts)
             if result is not None:
                 engine.control.gather_array(np.zeros(1))
+                mesh.take_leave()
             return result
 
     with concurrent.futures.ThreadPoolExecutor(count + guests) as pool:

@@ -7,6 +7,7 @@ import time
 
 import keras
 import numpy as np
+import psutil
 import pytest
 import tensorflow as tf
 
@@ -113,6 +114,33 @@ def test_who_is_left_trains_as_one_process():
     assert (strategy.size, strategy.rank) == (1, 0)
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", most=3))
+def test_who_is_done_first_is_not_taken_for_lost():
+    """Rank 0 sends its last message when a rank has ended that does not wait for it; the third had gone on alone."""
+    strategy = tfdist.distribute()
+    pids = strategy.extended.ranks.gather_rows(np.array([os.getpid()])).ravel().tolist()
+    x, y = some_rows(12)
+    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    model.fit(x, y, verbose=0)
+    expected = model.evaluate(x, y, verbose=0)
+    send, sent, last = TcpTransport.send, [], None
+
+    def send_late(self, view, destination):
+        sent.append(destination)
+        if strategy.is_chief and len(sent) == last:
+            while all(map(psutil.pid_exists, pids)):
+                time.sleep(0.05)
+            time.sleep(0.5)  # the third has noticed it
+        return send(self, view, destination)
+
+    TcpTransport.send = send_late
+    model.evaluate(x, y, verbose=0)
+    last = 2 * len(sent)
+    assert model.evaluate(x, y, verbose=0) == expected
+    assert (strategy.size, len(sent)) == (3, last)
 
 
 class Slow(keras.callbacks.Callback):

@@ -204,9 +204,11 @@ class Elasticity:
             self._end(control.size)
 
     def _exit(self) -> None:
-        """Says by the code that this process has failed since another one was lost, where nobody can go on without that."""
+        """Takes leave; or says by the code that this process has failed where nobody can go on without it, or without another."""
         is_late = self.has_trained and self._ranks.rank == 0  # it saves the model, which the others know nothing of
-        if self._agreement.has_failed and (self._members.is_broken or is_late):
+        if not self._agreement.has_failed:
+            self._members.take_leave()
+        elif self._members.is_broken or is_late:
             sys.stdout.flush()
             sys.stderr.flush()
             os._exit(FAILED_AFTER if is_late else TOO_FEW)

@@ -23,7 +23,7 @@ class Members:
 
     Attributes:
         is_guest: Whether this process is alone until it enters.
-        ask: See `ElasticMesh`.
+        ask, take_leave: See `ElasticMesh`.
         answer_guests: See `Guests`.
     """
 
@@ -36,7 +36,7 @@ class Members:
         blames_ranks: Callable[[Exception], bool] = lambda error: False,
     ) -> None:
         self._mesh, self._reach, self._stop, self._blames_ranks = mesh, reach, stop, blames_ranks
-        self.is_guest, self.ask, self.answer_guests = mesh.is_guest, mesh.ask, mesh.guests.answer
+        self.is_guest, self.ask, self.take_leave, self.answer_guests = mesh.is_guest, mesh.ask, mesh.take_leave, mesh.guests.answer
 
     @property
     def is_broken(self) -> bool:

@@ -13,6 +13,7 @@ from tfdist.communicators.tcp.elastic_mesh import ElasticMesh
 from tfdist.communicators.tcp.engine import connect_members, create_elastic_engine
 from tfdist.communicators.tcp.ports import free_ports
 from tfdist.communicators.tcp.reach import check_reach, LeftOutError
+from tfdist.communicators.tcp.transport import TcpTransport
 from tfdist.launch import Launch, LEFT_OUT, MIN_RANKS, TOO_FEW
 
 
@@ -25,7 +26,8 @@ def run(count, work, guests=()):
         with contextlib.closing(ElasticMesh(rank, known, 10.0, is_guest=rank >= count)) as mesh:
             engine = create_elastic_engine(mesh)
             result = work(engine, mesh)
-            time.sleep(0.3 if result else 0)  # the others may need what this one has sent
+            if result:
+                mesh.take_leave()
             return result
 
     with concurrent.futures.ThreadPoolExecutor(len(places)) as pool:
@@ -69,6 +71,41 @@ def test_those_that_are_left_go_on():
     assert run(5, work) == [None, None, (2, [2, 4]), None, (2, [2, 4])]
 
 
+def test_who_takes_leave_does_not_stop_those_that_wait_for_each_other():
+    connected = threading.Barrier(3, timeout=30)
+
+    def work(engine, mesh):
+        transport, heard = TcpTransport(mesh), np.zeros(1)
+        connected.wait()
+        if mesh.rank == 1:
+            transport.wait_all([transport.receive(heard, 2)])
+        if mesh.rank == 2:
+            while 0 in mesh._watched:
+                mesh.look()
+            time.sleep(0.2)  # rank 1 has looked as well
+            transport.wait_all([transport.send(np.ones(1), 1)])
+        return heard.tolist()
+
+    assert run(3, work) == [[0], [1], [0]]
+
+
+@pytest.mark.parametrize("wants", ["a sum", "a connection"])
+def test_who_has_taken_leave_is_missed_by_those_that_want_more(wants):
+    connected = threading.Barrier(3, timeout=30)
+
+    def work(engine, mesh):
+        connected.wait()
+        if mesh.rank == 0:
+            return "ended"
+        if wants == "a connection":
+            with pytest.raises(ConnectionError):
+                mesh.open(range(3), 10.0)
+            engine.members.regroup("here")
+        return exchange(engine)[:2]
+
+    assert run(3, work) == ["ended", (2, 2.0), (2, 2.0)]
+
+
 def test_guests_ask_and_are_let_in():
     def work(engine, mesh):
         if engine.is_guest:
@@ -102,6 +139,25 @@ def test_who_keeps_the_others_waiting_is_left_out():
 
     # The first notices that it has waited, asks all, and waits as long again.
     assert run(3, work) == [(2, 2.0, [[0, 2]]), True, (2, 2.0, [[0, 2]])]
+
+
+@pytest.mark.parametrize("late", [0, 2])
+def test_who_is_left_out_does_not_go_on_alone_when_the_others_have_ended_meanwhile(late):
+    meshes = {}
+
+    def work(engine, mesh):
+        meshes[mesh.rank] = mesh
+        assert exchange(engine)[0] == 3
+        mesh.patience_s = 1.5
+        if mesh.rank != late:
+            return exchange(engine)[0]
+        while any(other._listener.fileno() >= 0 for other in meshes.values() if other is not mesh):
+            time.sleep(0.05)
+        with pytest.raises(SystemExit) as end:
+            exchange(engine)
+        return end.value.code
+
+    assert run(3, work) == [LEFT_OUT if rank == late else 2 for rank in range(3)]
 
 
 def test_the_smaller_part_of_a_network_that_is_cut_does_not_go_on():

@@ -34,7 +34,7 @@ class HostEngine(Engine):
         self, name: str, control: Any, transport: Any, sum_array: Callable[[np.ndarray], np.ndarray] | None = None
     ) -> None:
         self.name, self.control, self.transport = name, control, transport
-        self._sum = sum_array or self._sum_by_ring
+        self._sum = sum_array or (lambda array: self._ring(array.flatten()).reshape(array.shape))
         self._note_ranks()
 
     def reach(self, ranks: Sequence[int]) -> None:
@@ -46,9 +46,6 @@ class HostEngine(Engine):
     def _note_ranks(self) -> None:
         self.size = self.control.size
         self._ring = PlannedSum(PlanRunner(self.transport), lambda length, itemsize: ring(self.size, length))
-
-    def _sum_by_ring(self, array: np.ndarray) -> np.ndarray:
-        return self._ring(array.flatten()).reshape(array.shape)
 
     def all_reduce(self, tensors: list[Any], name: str) -> list[Any]:
         return [call_on_host(self._sum, tensor, name, tensor.shape) for tensor in tensors]

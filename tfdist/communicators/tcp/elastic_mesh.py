@@ -95,17 +95,20 @@ class ElasticMesh(Mesh):
 
     # While they work ---------------------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
-        """Finds out whether all ranks go on; else raises `ConnectionError`."""
+    def look(self, awaited: Collection[int] = ()) -> None:
+        """Raises `ConnectionError` unless all ranks go on; one that has taken leave is missed only if it is `awaited`."""
         with self._looking:
-            for rank in [] if self.is_broken else readable(self._watched, 0):
-                # A late word of an epoch that is over is forgotten; one who waits for this rank is not.
-                word = self._read(rank)
-                if not word or self._is_out or ("stop" in word and word["epoch"] == self.epoch):
-                    self.note_broken()
-                    break
-            if self.is_broken:
+            words = (self._read(rank) for rank in ([] if self.is_broken else readable(self._watched, 0)))
+            # A late word of an epoch that is over is forgotten; one who waits for this rank is not.
+            stops = any(not word or self._is_out or ("stop" in word and word["epoch"] == self.epoch) for word in words)
+            if stops or self.is_broken or self._ended.intersection(awaited):
+                self.note_broken()
                 raise ConnectionError("A rank has ended, or misses another one.")
+
+    def take_leave(self) -> None:
+        """Lets the others finish what this rank has finished, though it ends; who wants more of it finds its connection broken."""
+        with self._looking:
+            self._tell(self._watched, {"leave": True})
 
     def note_broken(self) -> None:
         if not self.is_broken:
@@ -214,8 +217,7 @@ class ElasticMesh(Mesh):
         self.epoch, self._next_channel = words["epoch"], words["channel"]
         addresses = {int(rank): address for rank, address in words["addresses"].items()}
         self._addresses |= addresses
-        self._members, self._ended = set(addresses), set()
-        self._heard.clear()
+        self._members, self._ended, self._heard = set(addresses), set(), {}
         if self.is_broken:
             self._bell.recv(_RINGS)
             self.is_broken = False
@@ -272,7 +274,8 @@ class ElasticMesh(Mesh):
             try:
                 send_word(self._watched[rank], {"epoch": self.epoch, **word})
             except OSError as error:
-                self._lose(rank, error)
+                if error.errno in _OUT_OF_REACH:  # else its last words are still to be read: one may be "out"
+                    self._lose(rank, error)
 
     def _read(self, rank: int) -> Word:
         """The next word of a rank; empty if it has ended."""
@@ -284,6 +287,9 @@ class ElasticMesh(Mesh):
         self._is_out |= "out" in word
         if "here" in word:
             self._heard[rank] = word["here"]
+        if "leave" in word:
+            self._ended.add(rank)
+            self._forget(rank)
         return word
 
     def _lose(self, rank: int, error: OSError) -> None:
@@ -294,6 +300,5 @@ class ElasticMesh(Mesh):
         self._forget(rank)
 
     def _forget(self, rank: int) -> None:
-        connection = self._watched.pop(rank, None)
-        if connection is not None:
+        if connection := self._watched.pop(rank, None):
             connection.close()

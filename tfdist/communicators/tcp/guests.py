@@ -1,5 +1,6 @@
 """Those who want to join a job that is at work."""
 
+import contextlib
 import socket
 from collections.abc import Iterable, Mapping
 
@@ -44,10 +45,8 @@ class Guests:
             self._forget(int(rank))
 
     def _send(self, rank: int, word: Word) -> None:
-        try:
+        with contextlib.suppress(OSError):  # it has ended, which will be seen
             send_word(self._came[ASK, rank], word)
-        except OSError:
-            pass  # it has ended, which will be seen
 
     def _forget(self, rank: int) -> None:
         self._came.pop((ASK, rank)).close()

@@ -1,5 +1,6 @@
 """TCP connections between the ranks of a job."""
 
+import contextlib
 import errno
 import logging
 import math
@@ -10,7 +11,7 @@ import struct
 import threading
 import time
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from tfdist.communicators.tcp.greeting import answer, call
 from tfdist.communicators.tcp.ports import split_address
@@ -90,8 +91,7 @@ class Mesh:
                 if time.monotonic() > end_s:
                     break
             seen |= found.keys()
-            missing = sorted(wanted - found.keys())
-            if not missing:
+            if not (missing := sorted(wanted - found.keys())):
                 self._next_channel += 1
                 return found
             if self._failure is not None:
@@ -99,7 +99,7 @@ class Mesh:
             if time.monotonic() > end_s:
                 # Those that came and went have waited in vain as well.
                 raise TimeoutError(self._describe(sorted(wanted - seen) or missing, timeout_s))
-            self.look()
+            self.look(missing)
             time.sleep(self.pause_s)
 
     def _find(self, rank: int, channel: int, found: dict[int, socket.socket]) -> None:
@@ -114,7 +114,7 @@ class Mesh:
             found[rank] = connection
             self._opened.append(connection)
 
-    def look(self) -> None:
+    def look(self, awaited: Collection[int] = ()) -> None:
         """Finds out whether all ranks are alive; else raises `ConnectionError`, which names those that are not."""
         if ended := readable(self._watched, 0):
             names = ", ".join(self.name(rank) for rank in sorted(ended))
@@ -154,12 +154,10 @@ class Mesh:
             if error.errno in _NO_FILES_LEFT:
                 raise
             return None
-        try:
+        with contextlib.suppress(OSError):
             connection.settimeout(_ANSWER_S)
             if call(connection, _HELLO.pack(_MAGIC, self._job, channel, self.rank), self._secret):
                 return _prepare(connection)
-        except OSError:
-            pass
         connection.close()
         return None
 

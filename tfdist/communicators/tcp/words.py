@@ -28,8 +28,7 @@ def receive_word(connection: socket.socket) -> Word:
 def _exactly(connection: socket.socket, length: int) -> bytes:
     data = b""
     while len(data) < length:
-        part = connection.recv(length - len(data))
-        if not part:
+        if not (part := connection.recv(length - len(data))):
             raise ConnectionError("it has ended")
         data += part
     return data
