@@ -95,7 +95,7 @@ def test_who_has_taken_leave_is_missed_by_those_that_want_more(wants):
 
     def work(engine, mesh):
         connected.wait()
-        if mesh.rank == 0:
+        if mesh.rank == 2:  # the last one calls the others; another one might answer them still
             return "ended"
         if wants == "a connection":
             with pytest.raises(ConnectionError):
@@ -103,7 +103,7 @@ def test_who_has_taken_leave_is_missed_by_those_that_want_more(wants):
             engine.members.regroup("here")
         return exchange(engine)[:2]
 
-    assert run(3, work) == ["ended", (2, 2.0), (2, 2.0)]
+    assert run(3, work) == [(2, 2.0), (2, 2.0), "ended"]
 
 
 def test_guests_ask_and_are_let_in():
