@@ -12,6 +12,7 @@ MIN_RANKS = "TFDIST_MIN_NP"  # strategies go on without ranks that are lost, as 
 GUEST = "TFDIST_JOIN"  # the others of this process's job are at work already
 PATIENCE = "TFDIST_DROP_SLOW_S"  # how long one rank may keep the others waiting
 JOINED = "TFDIST_JOINED"  # a file which a process makes when it has joined others
+SAVES = "TFDIST_SAVES"  # a file which the first process makes when it ends after training: the others do not save for it
 SILENCE = "TFDIST_SILENCE_S"  # after how long a machine that does not answer counts as gone
 KEY = "TFDIST_KEY"  # a secret that all processes of a job share; others are not let in
 # Exit codes.

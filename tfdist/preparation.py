@@ -46,6 +46,8 @@ class Preparation:
         """Leaves all ranks with the same, unless an error has ended it."""
         extended, call = self._strategy.extended, current_call()
         if extended.elasticity is not None:
+            if is_whole:  # what the others had sent before they went on may have let it finish
+                extended.elasticity.members.end_if_left_out()
             extended.elasticity.has_trained = is_whole
         if extended.apart is not None:
             extended.apart.end_fit(is_whole)

@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 
 import keras
 import numpy as np
@@ -16,7 +17,7 @@ from tests.elastic.test_fit import some_rows
 from tests.harness import launch_environ, Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import TrainingReport
-from tfdist.launch import TOO_FEW
+from tfdist.launch import LEFT_OUT, TOO_FEW
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
@@ -65,6 +66,46 @@ def test_the_next_rank_writes_what_the_first_did():
     rows = files[-1].get_state()["rows"]
     assert [row["ranks"] for row in rows] == [3, 2, 1, 1]
     assert 0 == rows[0]["regroup_s"] < rows[1]["regroup_s"] < rows[2]["regroup_s"]
+
+
+def wait_for(name):
+    while not pathlib.Path(name).exists():
+        time.sleep(0.05)
+
+
+@on_ranks(Layout(4, 1, "tensorflow", most=4))
+def test_who_was_left_out_writes_nothing_when_it_wakes():
+    """The first rank stands still until the others are done: before a checkpoint, before the last one, and when a `fit` ends."""
+    strategy = tfdist.distribute()
+    mesh, file = strategy.extended.elasticity.members.mesh, pathlib.Path("model.keras")
+    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+
+    def lose(rank):
+        pathlib.Path(f"{mesh.rank} is at {rank}").touch()
+        for other in range(rank, 4):
+            wait_for(f"{other} is at {rank}")
+        if mesh.rank == rank:
+            wait_for("done")
+        else:
+            mesh._leave_out([rank])  # as after --drop-slow-s, which on a busy machine could hit another one
+            mesh.note_broken()
+
+    def train():
+        in_epoch = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: epoch and lose(epoch - 1))
+        model.fit(*some_rows(16), epochs=3, verbose=0, callbacks=[in_epoch, keras.callbacks.ModelCheckpoint(file)])
+        model.fit(*some_rows(16), verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_train_end=lambda logs: lose(2))])
+
+    if mesh.rank < 3:
+        with pytest.raises(SystemExit, match=str(LEFT_OUT)):
+            train()
+        pathlib.Path(f"{mesh.rank} has ended").touch()
+        return
+    train()
+    pathlib.Path("done").touch()
+    for rank in range(3):
+        wait_for(f"{rank} has ended")
+    assert keras.models.load_model(file).optimizer.iterations.numpy() == 3
 
 
 def train_shortly(callbacks=()):

@@ -26,7 +26,7 @@ from tfdist.collectives.sums.choice_of_sum import Planner
 from tfdist.communicators.communicator import Communicator
 from tfdist.communicators.control import Control
 from tfdist.elastic.attempts import Attempt, Attempts
-from tfdist.launch import FAILED_AFTER, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, TOO_FEW
+from tfdist.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, TOO_FEW
 from tfdist.ranks.world import World
 from tfdist.settings import differences
 from tfdist.sync import LocalSGD
@@ -39,7 +39,7 @@ class Elasticity:
     """Lets the ranks that are left go on with the step in which one was lost, and others join them.
 
     Attributes:
-        followers: Told by what the ranks reach each other, when these are others, before they go on.
+        members: Who is there.
         traced: How often graphs had to be built anew, since the numbers of ranks were in them.
         skips: Whether the `fit` that begins is over for the others.
         has_trained: Whether the last `fit` has come to its end.
@@ -52,25 +52,24 @@ class Elasticity:
         self, communicator: Communicator, control: Any, extended: Any, agreement: Agreement, exact_sum: Any, algorithm: str
     ) -> None:
         self._ranks, self.state, self._agreement, self._sum = extended.ranks, extended.state, agreement, exact_sum
-        self._extended = extended
-        self._communicator, self._elastic_control = communicator, control
-        self._members: Any = communicator.engine.members
+        self._extended, self._communicator, self._elastic_control = extended, communicator, control
+        self.members: Any = communicator.engine.members
         # An engine without a transport sums by itself.
         self._planner = Planner(communicator, algorithm) if communicator.engine.transport is not None else None
-        self.followers: list[Callable[..., None]] = []
+        self._take_over: Callable[[Control], None] = lambda control: None
         self._known: dict[str, str] = {}  # what guests may ask for before they join
         self._place: Admission | None = None
-        self._prepared = self._prepared_by_others = 0
         self._joins = self.skips = self._has_begun = self.has_trained = False
-        self.traced = self._fits = 0
-        self.attempts = control.attempts = Attempts(communicator.control, self._members, self)
-        agreement.has_guest = lambda: self._members.answer_guests(self._known)
+        self.traced = self._fits = self._prepared = self._prepared_by_others = 0
+        self.attempts = control.attempts = Attempts(communicator.control, self.members, self)
+        agreement.has_guest = lambda: self.members.mesh.guests.answer(self._known)
         if self.is_guest:
             extended.ranks.first_stream = secrets.randbits(20)  # the others keep theirs
         if self.is_guest and self._planner is not None:
             exact_sum.begin_again(self._planner.sum_for(Topology(("alone",), (self._ranks.now.num_local,))))
         keep_old_values()
         atexit.register(self._exit)
+        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child does not speak for this rank
 
     def repeat(self, step: Callable[[], Any], model: Any, *, trains: bool) -> Any:
         """Does a step of a model with all ranks, or again with those that are left."""
@@ -91,7 +90,7 @@ class Elasticity:
     @property
     def is_guest(self) -> bool:
         """Whether this process has not joined the others yet."""
-        return bool(self._members.is_guest)
+        return bool(self.members.is_guest)
 
     @property
     def is_arriving(self) -> bool:
@@ -101,7 +100,7 @@ class Elasticity:
     def _ask(self, name: str) -> bytes:
         """What the others know under a name."""
         try:
-            return bytes.fromhex(self._members.ask(name))
+            return bytes.fromhex(self.members.mesh.ask(name))
         except ConnectionError as error:
             _log.error("%s", error)
             raise SystemExit(NOBODY_LEFT) from error
@@ -137,9 +136,9 @@ class Elasticity:
         self._prepared += 1
         return self._prepared <= self._prepared_by_others
 
-    def follow_fit(self, callbacks: list[Any]) -> list[Any]:
-        """The callbacks of the `fit` that begins, with two by which guests can join it."""
-        self._place = Admission(self)
+    def follow_fit(self, callbacks: list[Any], take_over: Callable[[Control], None]) -> list[Any]:
+        """The callbacks of the `fit` that begins, with two by which guests join it; `take_over` is called when ranks are others."""
+        self._place, self._take_over = Admission(self), take_over
         return [self._place, *callbacks, AfterAll(self._place)]
 
     def settle(self, place: tuple[Any, ...] = (), go_on: Callable[..., None] = lambda *place: None) -> None:
@@ -165,6 +164,7 @@ class Elasticity:
             self.skips = number > self._fits
             if not self.skips:
                 use_seeds(seeds)
+        self._end_if_too_few()
         self._known["fit"] = pickle.dumps((self._fits, seeds_now())).hex()
 
     def end_fit(self) -> None:
@@ -198,26 +198,28 @@ class Elasticity:
             self._planner.network = pickle.loads(control.broadcast_bytes(pickle.dumps(self._planner.network)))
             self._sum.begin_again(self._planner.sum_for(topology))
         self.state.share_out()
-        for follow in self.followers:
-            follow(control)
-        if control.size < (min_ranks() or 1):
-            self._end(control.size)
+        self._take_over(control)  # also after the `fit`: the rank that was lost may have been at its last checkpoint
+        self._end_if_too_few()
 
     def _exit(self) -> None:
-        """Takes leave; or says by the code that this process has failed where nobody can go on without it, or without another."""
+        """Takes leave; or says by the code that this process has failed since another one was lost, without which none goes on."""
         is_late = self.has_trained and self._ranks.rank == 0  # it saves the model, which the others know nothing of
-        if not self._agreement.has_failed:
-            self._members.take_leave()
-        elif self._members.is_broken or is_late:
+        if is_late and os.environ.get(SAVES):
+            pathlib.Path(os.environ[SAVES]).touch()
+        if not self._agreement.has_failed and (self.has_trained or not self._fits):  # within a `fit`, it is lost
+            self.members.mesh.take_leave()
+        elif self._agreement.has_failed and self.members.mesh.is_broken and not is_late:
             sys.stdout.flush()
             sys.stderr.flush()
-            os._exit(FAILED_AFTER if is_late else TOO_FEW)
+            os._exit(TOO_FEW)
 
-    def _end(self, left: int) -> None:
-        """Ends the job, saved where the user saves checkpoints."""
+    def _end_if_too_few(self) -> None:
+        """Ends the job, saved where the user saves checkpoints; what comes after a `fit`, fewer may finish."""
+        if self.has_trained or self.is_guest or self._ranks.size >= (min_ranks() or 1):
+            return
         saved = self._place is not None and self._place.save()
         _log.error(
-            "Training ends, since %d ranks are left, fewer than --min-np %s. %s", left, min_ranks(),
+            "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._ranks.size, min_ranks(),
             "Start the script again: it goes on from here." if saved else "CheckpointAndResume would have saved it.",
         )  # fmt: skip
         raise SystemExit(TOO_FEW)

@@ -13,12 +13,13 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from typing import Any, IO
 
 from tfdist.cli.output import encode_failure, MAX_LINES
-from tfdist.launch import Launch, read_launch
+from tfdist.launch import FAILED_AFTER, Launch, read_launch, SAVES
 
 _LINE_LENGTH = 2_000
 _GRACE_S = 0.5  # when this process ends, mpirun ends rank 0, which may be about to say the same
@@ -31,7 +32,8 @@ def main() -> None:
     launch = read_launch(os.environ)
     rank = launch.rank if launch else 0
     outputs: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"} if rank else {}
-    child = subprocess.Popen(sys.argv[1:], preexec_fn=end_with_parent, **outputs)
+    saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")  # a script is not told its own exit code
+    child = subprocess.Popen(sys.argv[1:], env={**os.environ, SAVES: saves}, preexec_fn=end_with_parent, **outputs)
     was_ended = _pass_on(child, launch)
     last: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
     reader = threading.Thread(target=_keep, args=(child.stdout, last), daemon=True)
@@ -42,6 +44,9 @@ def main() -> None:
         sys.stderr.buffer.write(encode_failure(rank, socket.gethostname(), code, list(last)))
         sys.stderr.flush()
         time.sleep(_GRACE_S if rank else 0)
+    if os.path.exists(saves):
+        os.remove(saves)
+        code = FAILED_AFTER if code and not was_ended else code
     sys.exit(code if code >= 0 else 128 - code)
 
 

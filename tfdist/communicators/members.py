@@ -23,8 +23,7 @@ class Members:
 
     Attributes:
         is_guest: Whether this process is alone until it enters.
-        ask, take_leave: See `ElasticMesh`.
-        answer_guests: See `Guests`.
+        mesh: The same.
     """
 
     def __init__(
@@ -35,19 +34,19 @@ class Members:
         stop: Callable[[], None] = lambda: None,
         blames_ranks: Callable[[Exception], bool] = lambda error: False,
     ) -> None:
-        self._mesh, self._reach, self._stop, self._blames_ranks = mesh, reach, stop, blames_ranks
-        self.is_guest, self.ask, self.take_leave, self.answer_guests = mesh.is_guest, mesh.ask, mesh.take_leave, mesh.guests.answer
+        self.mesh, self._reach, self._stop, self._blames_ranks = mesh, reach, stop, blames_ranks
+        self.is_guest = mesh.is_guest
 
-    @property
-    def is_broken(self) -> bool:
-        """Whether a rank was missed since all have regrouped."""
-        return self._mesh.is_broken
+    def end_if_left_out(self) -> None:
+        """Raises `SystemExit` if the others go on without this rank, which must then write none of their files."""
+        if self.mesh.is_left_out():
+            self.regroup(None)
 
     def are_missed(self, error: Exception) -> bool:
         """Whether an error came because a rank was missed, so that those who are there must regroup."""
         if self._blames_ranks(error):
-            self._mesh.note_broken()
-        return self._mesh.is_broken
+            self.mesh.note_broken()
+        return self.mesh.is_broken
 
     def regroup(self, news: Any, *, admits: bool = False) -> list[tuple[int, Any]]:
         """Connects those ranks that are there; each of them calls it, when nothing is being sent.
@@ -65,7 +64,7 @@ class Members:
         while True:
             self._stop()
             try:
-                return self._connect(self._mesh.agree(news, admits=admits))
+                return self._connect(self.mesh.agree(news, admits=admits))
             except ConnectionError:
                 admits = False  # another one is gone
             except LeftOutError as error:
@@ -78,7 +77,7 @@ class Members:
             SystemExit: If nobody is left, or another one is lost so early that this one comes too late.
         """
         try:
-            said = self._mesh.enter()
+            said = self.mesh.enter()
             self._stop()
         except (ConnectionError, LeftOutError) as error:
             raise _leave(error, LEFT_OUT if isinstance(error, LeftOutError) else NOBODY_LEFT) from error

@@ -10,8 +10,7 @@ from tfdist.plans.cost import Network, Profile, profile
 @functools.lru_cache(maxsize=256)
 def profile_of(name: str, hosts: tuple[tuple[int, ...], ...]) -> Profile:
     """The profile of an algorithm on some hosts."""
-    size = sum(map(len, hosts))
-    return profile(PLANS[name](hosts, 64 * size), hosts)
+    return profile(PLANS[name](hosts, 64 * sum(map(len, hosts))), hosts)
 
 
 def predict_s(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network) -> dict[str, float]:

@@ -101,8 +101,7 @@ def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
     for number, ranks in enumerate(hosts):
         host_of[list(ranks)] = number
     rows = [_busiest(transfers, host_of, plan.size, len(hosts)) for transfers in plan]
-    columns = np.array(rows, np.float64).reshape(-1, 3).T / max(1, plan.length)
-    return Profile(*columns)
+    return Profile(*np.array(rows, np.float64).reshape(-1, 3).T / max(1, plan.length))
 
 
 def _busiest(transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: int) -> tuple[float, float, float]:

@@ -109,11 +109,11 @@ def test_who_has_taken_leave_is_missed_by_those_that_want_more(wants):
 def test_guests_ask_and_are_let_in():
     def work(engine, mesh):
         if engine.is_guest:
-            assert engine.members.ask("name") == "the others"
+            assert mesh.ask("name") == "the others"
             return [rank for rank, _ in engine.members.enter()], exchange(engine)[:2]
         ready = 0
         while ready < 2:
-            engine.members.answer_guests({"name": "the others"})
+            mesh.guests.answer({"name": "the others"})
             ready = engine.control.gather_array(np.array([len(mesh.guests.ready)])).sum()
         said = engine.members.regroup(7, admits=True)
         assert said == [(0, 7), (1, 7), (2, None), (3, None)]
@@ -141,20 +141,25 @@ def test_who_keeps_the_others_waiting_is_left_out():
     assert run(3, work) == [(2, 2.0, [[0, 2]]), True, (2, 2.0, [[0, 2]])]
 
 
-@pytest.mark.parametrize("late", [0, 2])
-def test_who_is_left_out_does_not_go_on_alone_when_the_others_have_ended_meanwhile(late):
-    meshes = {}
+@pytest.mark.parametrize(("late", "where"), [(0, "sums"), (2, "sums"), (0, "agrees")])
+def test_who_is_left_out_does_not_go_on_alone_when_the_others_have_ended_meanwhile(late, where):
+    meshes, connected = {}, threading.Barrier(3, timeout=30)
+
+    def stand_still():
+        while any(mesh._listener.fileno() >= 0 for rank, mesh in meshes.items() if rank != late):
+            time.sleep(0.05)
 
     def work(engine, mesh):
         meshes[mesh.rank] = mesh
         assert exchange(engine)[0] == 3
+        connected.wait()
         mesh.patience_s = 1.5
         if mesh.rank != late:
             return exchange(engine)[0]
-        while any(other._listener.fileno() >= 0 for other in meshes.values() if other is not mesh):
-            time.sleep(0.05)
+        read = mesh._read
+        mesh._read = lambda rank: stand_still() or read(rank)
         with pytest.raises(SystemExit) as end:
-            exchange(engine)
+            engine.members.regroup("here") if where == "agrees" else stand_still() or exchange(engine)
         return end.value.code
 
     assert run(3, work) == [LEFT_OUT if rank == late else 2 for rank in range(3)]

@@ -235,8 +235,7 @@ class _ClientInput:
         variants = map(tf.data.experimental.to_variant, of_clients or [tf.data.Dataset.from_tensors(nothing)])
         # With a number of rows that is not known, so that no step is traced for a client's last batch.
         parts = [tf.data.experimental.from_variant(variant, self._spec) for variant in variants]
-        whole = functools.reduce(tf.data.Dataset.concatenate, parts)
-        return in_order(whole)
+        return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
 
     @property
     def num_batches(self) -> Any:

@@ -49,8 +49,7 @@ def files_once(call: Any) -> Iterator[None]:
     call.arguments["callbacks"] = _with_backup(callbacks, backups, table[:, 1], ranks) if table[:, 1].any() else callbacks
     succession.compare_checkpoints(table[:, 0].tolist())
     with contextlib.ExitStack() as stack:
-        stack.enter_context(succession)
-        for checkpoint in checkpoints if KERAS_3 and succession.is_written[ranks.rank] else []:
+        for checkpoint in checkpoints if KERAS_3 and (succession.is_written[ranks.rank] or ranks.now.is_elastic) else []:
             stack.enter_context(_without_writing(checkpoint, call.model, succession.saved_elsewhere(call.model)))
         yield
     if any(succession.is_written):

@@ -17,7 +17,7 @@ _OF_RANK_0 = (*_LOGGERS, keras.callbacks.BackupAndRestore)
 
 
 class Succession:
-    """Who does what for all ranks in a `fit`, and who does it when that rank is lost; a context for as long as the `fit` runs.
+    """Who does what for all ranks in a `fit`, and who does it when that rank is lost.
 
     Args:
         elasticity: The strategy's; None if a lost rank ends the job.
@@ -33,14 +33,6 @@ class Succession:
         self.is_written: list[bool] = []
         self._heirs: list[Any] = []
 
-    def __enter__(self) -> None:
-        if self._elasticity:
-            self._elasticity.followers.append(self._take_over)
-
-    def __exit__(self, *error: Any) -> None:
-        if self._elasticity:
-            self._elasticity.followers.remove(self._take_over)
-
     def divide(self, callbacks: list[Any], call: Any) -> list[Any]:
         """The callbacks of this rank: what writes a log is on rank 0, and its heirs."""
         if self._elasticity is None:
@@ -48,12 +40,17 @@ class Succession:
         if self._ranks.rank:
             callbacks = [self._heir(each) if type(each) in _OF_RANK_0 else each for each in callbacks]
             callbacks += [self._heir(keras.callbacks.ProgbarLogger(), verbose=1)] if call.is_silenced else []
-        return list(self._elasticity.follow_fit(callbacks))
+        return list(self._elasticity.follow_fit(callbacks, self._take_over))
 
     def saved_elsewhere(self, model: Any) -> SavedElsewhere:
-        """In the place of a model that another rank of this host saves."""
-        self._heirs.append(SavedElsewhere(model, lambda: not self.is_written[self._ranks.rank], self._finished))
+        """In the place of a model that another rank of this host saves, or may come to."""
+        self._heirs.append(SavedElsewhere(model, self._saves, self._finished))
         return self._heirs[-1]
+
+    def _saves(self) -> bool:
+        if self._elasticity:
+            self._elasticity.members.end_if_left_out()  # after a slow callback, its model is older than theirs
+        return not self.is_written[self._ranks.rank]
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
         """Learns what `checkpoints` is on each rank."""
@@ -84,7 +81,7 @@ class _Heir(keras.callbacks.Callback):
         self._callback, self._finished, self._more = callback, finished, params
         self._is_awake = False
         self._epoch: int | None = None
-        self._ended: tuple[int, Any] = (-1, None)
+        self._ended: tuple[int, Any] = (-1, ((), {}))
 
     def hear(self, hook: str, *args: Any, **kwargs: Any) -> None:
         """Passes a hook on, if it is this rank's turn."""
@@ -94,6 +91,8 @@ class _Heir(keras.callbacks.Callback):
             self._epoch = args[0]
         elif hook == "on_epoch_end":
             self._epoch, self._ended = None, (self._finished(), (args, kwargs))
+        elif hook == "on_train_end":
+            self._is_awake = True  # too late to be woken
 
     def take_over(self, *, is_first: bool) -> None:
         """Wakes up if this rank is the first now, between two steps."""
@@ -107,16 +106,15 @@ class _Heir(keras.callbacks.Callback):
             callback.append = True
         if not isinstance(callback, keras.callbacks.BackupAndRestore):  # which would read what was saved
             callback.on_train_begin()
-        finished, (args, kwargs) = self._ended if self._ended[1] else (-1, ((), {}))
-        if finished == self._finished() and not _has_written(callback, *args):
+        finished, (args, kwargs) = self._ended
+        if finished == self._finished() and not _has_written(callback, args[0]):
             callback.on_epoch_end(*args, **kwargs)  # the rank that was lost may have been at it
         if self._epoch is not None:
             callback.on_epoch_begin(self._epoch)
 
 
-def _has_written(callback: Any, epoch: int, *rest: Any) -> bool:
+def _has_written(callback: Any, epoch: int) -> bool:
     """Whether an end of an epoch is told already, or need not be."""
-    del rest
     if isinstance(callback, keras.callbacks.CSVLogger):
         lines = pathlib.Path(callback.filename).read_text().splitlines()
         return bool(lines) and lines[-1].startswith(f"{epoch}{callback.sep}")

@@ -62,8 +62,7 @@ class GroupedSum(BucketSum):
         wire = self._encode(compressor, rows, kept, "rows", [hosts, row])
         received = yield Message(lambda name: self._across.all_to_all(wire, name), wire)
         total = tf.reduce_sum(compressor.decode(received, row), axis=0, keepdims=True)
-        total_wire = self._encode(compressor, total, kept, "total", [1, row])
-        flat = tf.reshape(total_wire, [-1])
+        flat = tf.reshape(self._encode(compressor, total, kept, "total", [1, row]), [-1])
         gathered = yield Message(lambda name: self._across.all_gather(flat, name))
         whole = tf.reshape(compressor.decode(tf.reshape(gathered, [hosts, -1]), row), [length])
         return whole * ranks if compressor.divide_first else whole

@@ -1,5 +1,6 @@
 """Connections between ranks that may end, and be joined by others, while they work."""
 
+import contextlib
 import errno
 import logging
 import select
@@ -97,13 +98,19 @@ class ElasticMesh(Mesh):
 
     def look(self, awaited: Collection[int] = ()) -> None:
         """Raises `ConnectionError` unless all ranks go on; one that has taken leave is missed only if it is `awaited`."""
+        if self.is_left_out() or self.is_broken or self._ended.intersection(awaited):
+            self.note_broken()
+            raise ConnectionError("A rank has ended, or misses another one.")
+
+    def is_left_out(self) -> bool:
+        """Reads all that the others have said, unless they are about to agree; returns whether they go on without this rank."""
         with self._looking:
-            words = (self._read(rank) for rank in ([] if self.is_broken else readable(self._watched, 0)))
-            # A late word of an epoch that is over is forgotten; one who waits for this rank is not.
-            stops = any(not word or self._is_out or ("stop" in word and word["epoch"] == self.epoch) for word in words)
-            if stops or self.is_broken or self._ended.intersection(awaited):
-                self.note_broken()
-                raise ConnectionError("A rank has ended, or misses another one.")
+            watched = {} if self.is_broken else self._watched
+            while ranks := readable(watched, 0):
+                # A late word of an epoch that is over is forgotten; one who waits for this rank is not.
+                if not (word := self._read(ranks[0])) or ("stop" in word and word["epoch"] == self.epoch):
+                    self.note_broken()
+        return self._is_out
 
     def take_leave(self) -> None:
         """Lets the others finish what this rank has finished, though it ends; who wants more of it finds its connection broken."""
@@ -163,10 +170,10 @@ class ElasticMesh(Mesh):
         """What this rank, the first, tells the others; None if they go on without it."""
         end_s = time.monotonic() + self.patience_s
         while missing := self._watched.keys() - self._heard.keys():
-            if time.monotonic() > end_s:
+            ranks = readable({rank: self._watched[rank] for rank in missing}, _LOOK_AFTER_MS)
+            if not ranks and time.monotonic() > end_s:  # where something is still to be read, this rank may be the late one
                 self._leave_out(missing)
-                break
-            for rank in readable({rank: self._watched[rank] for rank in missing}, _LOOK_AFTER_MS):
+            for rank in ranks:
                 self._read(rank)
                 if self._is_out:
                     return None
@@ -191,13 +198,12 @@ class ElasticMesh(Mesh):
         # It may be late itself, and then wait for others.
         end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
         while first in self._watched and not self._is_out:
-            if time.monotonic() > end_s:
-                self._leave_out([first])
-            elif readable({first: self._watched[first]}, _LOOK_AFTER_MS):
-                word = self._read(first)
-                if "list" in word:
+            if readable({first: self._watched[first]}, _LOOK_AFTER_MS):
+                if "list" in (word := self._read(first)):
                     self._part_from([rank for rank in self._watched if str(rank) not in word["list"]])
                     return word
+            elif time.monotonic() > end_s:
+                self._leave_out([first])
         return None
 
     def _leave_out(self, ranks: Collection[int]) -> None:
@@ -271,34 +277,27 @@ class ElasticMesh(Mesh):
 
     def _tell(self, ranks: Iterable[int], word: Word) -> None:
         for rank in [rank for rank in ranks if rank in self._watched]:
-            try:
+            with contextlib.suppress(OSError):  # it is lost only when its last words are read: one may be "out"
                 send_word(self._watched[rank], {"epoch": self.epoch, **word})
-            except OSError as error:
-                if error.errno in _OUT_OF_REACH:  # else its last words are still to be read: one may be "out"
-                    self._lose(rank, error)
 
     def _read(self, rank: int) -> Word:
         """The next word of a rank; empty if it has ended."""
         try:
             word = receive_word(self._watched[rank])
         except OSError as error:
-            self._lose(rank, error)
+            _log.info("Rank %d has lost %s: %r", self.rank, self.name(rank), error)
+            # A process that is out of reach may live; so may one that has given up this rank, and closed the connection.
+            self._forget(rank, is_ended=error.errno not in _OUT_OF_REACH and has_ended(self._addresses[rank]))
             return {}
         self._is_out |= "out" in word
         if "here" in word:
             self._heard[rank] = word["here"]
         if "leave" in word:
-            self._ended.add(rank)
-            self._forget(rank)
+            self._forget(rank, is_ended=True)
         return word
 
-    def _lose(self, rank: int, error: OSError) -> None:
-        """A process that is out of reach may live; so may one that has given up this rank, and closed the connection."""
-        _log.info("Rank %d has lost %s: %r", self.rank, self.name(rank), error)
-        if error.errno not in _OUT_OF_REACH and has_ended(self._addresses[rank]):
+    def _forget(self, rank: int, *, is_ended: bool = False) -> None:
+        if is_ended:
             self._ended.add(rank)
-        self._forget(rank)
-
-    def _forget(self, rank: int) -> None:
         if connection := self._watched.pop(rank, None):
             connection.close()

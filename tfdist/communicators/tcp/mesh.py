@@ -55,8 +55,7 @@ class Mesh:
     def __init__(self, rank: int, addresses: Sequence[str], timeout_s: float) -> None:
         self.rank, self.size = rank, len(addresses)
         self._addresses = dict(enumerate(addresses))
-        self._job = zlib.crc32(" ".join(addresses).encode())
-        self._secret = secret(os.environ).encode()
+        self._job, self._secret = zlib.crc32(" ".join(addresses).encode()), secret(os.environ).encode()
         self._next_channel = 0
         self._came: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
