@@ -102,9 +102,11 @@ def test_who_was_left_out_writes_nothing_when_it_wakes():
         pathlib.Path(f"{mesh.rank} has ended").touch()
         return
     train()
+    written_ns = file.stat().st_mtime_ns
     pathlib.Path("done").touch()
     for rank in range(3):
         wait_for(f"{rank} has ended")
+    assert file.stat().st_mtime_ns == written_ns
     assert keras.models.load_model(file).optimizer.iterations.numpy() == 3
 
 
