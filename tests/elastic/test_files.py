@@ -86,6 +86,7 @@ def test_who_was_left_out_writes_nothing_when_it_wakes():
         for other in range(rank, 4):
             wait_for(f"{other} is at {rank}")
         if mesh.rank == rank:
+            mesh.note_broken()  # it may have heard that they wait, before they give up
             wait_for("done")
         else:
             mesh._leave_out([rank])  # as after --drop-slow-s, which on a busy machine could hit another one

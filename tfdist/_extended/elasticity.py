@@ -26,7 +26,7 @@ from tfdist.collectives.sums.choice_of_sum import Planner
 from tfdist.communicators.communicator import Communicator
 from tfdist.communicators.control import Control
 from tfdist.elastic.attempts import Attempt, Attempts
-from tfdist.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, TOO_FEW
+from tfdist.launch import FAILED_AFTER, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, TOO_FEW
 from tfdist.ranks.world import World
 from tfdist.settings import differences
 from tfdist.sync import LocalSGD
@@ -157,7 +157,7 @@ class Elasticity:
         """Counts anew. A guest leaves out what is over for the others, and draws the random numbers that they have drawn."""
         self.settle()  # if an error has ended the one before
         self._fits += 1
-        self._has_begun = False
+        self._has_begun, self._place = False, None
         self.end_fit()
         if self.is_guest:
             number, seeds = pickle.loads(self._ask("fit"))
@@ -202,16 +202,16 @@ class Elasticity:
         self._end_if_too_few()
 
     def _exit(self) -> None:
-        """Takes leave; or says by the code that this process has failed since another one was lost, without which none goes on."""
+        """Takes leave; or says by the code that this process has failed where nobody can go on without it, or without another."""
         is_late = self.has_trained and self._ranks.rank == 0  # it saves the model, which the others know nothing of
         if is_late and os.environ.get(SAVES):
             pathlib.Path(os.environ[SAVES]).touch()
         if not self._agreement.has_failed and (self.has_trained or not self._fits):  # within a `fit`, it is lost
             self.members.mesh.take_leave()
-        elif self._agreement.has_failed and self.members.mesh.is_broken and not is_late:
+        elif self._agreement.has_failed and (self.members.mesh.is_broken or is_late):
             sys.stdout.flush()
             sys.stderr.flush()
-            os._exit(TOO_FEW)
+            os._exit(FAILED_AFTER if is_late else TOO_FEW)
 
     def _end_if_too_few(self) -> None:
         """Ends the job, saved where the user saves checkpoints; what comes after a `fit`, fewer may finish."""
@@ -220,7 +220,7 @@ class Elasticity:
         saved = self._place is not None and self._place.save()
         _log.error(
             "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._ranks.size, min_ranks(),
-            "Start the script again: it goes on from here." if saved else "CheckpointAndResume would have saved it.",
+            "Start the script again: it goes on from here." if saved else "Within a `fit`, CheckpointAndResume would save it.",
         )  # fmt: skip
         raise SystemExit(TOO_FEW)
 

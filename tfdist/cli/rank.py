@@ -19,7 +19,7 @@ import time
 from typing import Any, IO
 
 from tfdist.cli.output import encode_failure, MAX_LINES
-from tfdist.launch import FAILED_AFTER, Launch, read_launch, SAVES
+from tfdist.launch import FAILED_AFTER, Launch, LEFT_OUT, read_launch, SAVES
 
 _LINE_LENGTH = 2_000
 _GRACE_S = 0.5  # when this process ends, mpirun ends rank 0, which may be about to say the same
@@ -46,7 +46,7 @@ def main() -> None:
         time.sleep(_GRACE_S if rank else 0)
     if os.path.exists(saves):
         os.remove(saves)
-        code = FAILED_AFTER if code and not was_ended else code
+        code = FAILED_AFTER if code not in (0, LEFT_OUT) and not was_ended else code
     sys.exit(code if code >= 0 else 128 - code)
 
 

@@ -52,7 +52,7 @@ def files_once(call: Any) -> Iterator[None]:
         for checkpoint in checkpoints if KERAS_3 and (succession.is_written[ranks.rank] or ranks.now.is_elastic) else []:
             stack.enter_context(_without_writing(checkpoint, call.model, succession.saved_elsewhere(call.model)))
         yield
-    if any(succession.is_written):
+    if any(succession.is_written) or ranks.now.is_elastic:  # a rank that is lost changes who writes
         ranks.meet(lambda: "end fit")
 
 

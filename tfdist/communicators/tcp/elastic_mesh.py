@@ -98,14 +98,14 @@ class ElasticMesh(Mesh):
 
     def look(self, awaited: Collection[int] = ()) -> None:
         """Raises `ConnectionError` unless all ranks go on; one that has taken leave is missed only if it is `awaited`."""
-        if self.is_left_out() or self.is_broken or self._ended.intersection(awaited):
+        if self.is_left_out(unless_broken=True) or self.is_broken or self._ended.intersection(awaited):
             self.note_broken()
             raise ConnectionError("A rank has ended, or misses another one.")
 
-    def is_left_out(self) -> bool:
-        """Reads all that the others have said, unless they are about to agree; returns whether they go on without this rank."""
+    def is_left_out(self, *, unless_broken: bool = False) -> bool:
+        """Reads all that the others have said; returns whether they go on without this rank."""
         with self._looking:
-            watched = {} if self.is_broken else self._watched
+            watched = {} if unless_broken and self.is_broken else self._watched  # another thread may be about to agree
             while ranks := readable(watched, 0):
                 # A late word of an epoch that is over is forgotten; one who waits for this rank is not.
                 if not (word := self._read(ranks[0])) or ("stop" in word and word["epoch"] == self.epoch):
