@@ -1,7 +1,9 @@
 """Datasets as users write them: each transformation alone, and how tutorials combine them."""
 
+import atexit
 import functools
 import pathlib
+import shutil
 import tempfile
 
 import keras
@@ -66,6 +68,7 @@ def pure_python_function(x, y):
 def folder():
     """Text, records and images, made once for a process."""
     path = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-chains-"))
+    atexit.register(shutil.rmtree, path, ignore_errors=True)
     for number in range(3):
         with tf.io.TFRecordWriter(str(path / f"{number}.tfrecord")) as records:
             for row in X[number::3]:
