@@ -185,10 +185,11 @@ def test_no_others_come_when_nobody_is_left_whom_they_could_join(code, tmp_path)
 
 
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
-def test_a_model_that_was_not_saved_is_no_success(tmp_path):
+@pytest.mark.parametrize(("error", "before"), [("OSError", ()), ("SystemExit", (sys.executable, "-m", "tfdist.cli.rank"))])
+def test_a_model_that_was_not_saved_is_no_success(error, before, tmp_path):
     """Others may go on without a rank; but when training is over, the first one alone saves. It may evaluate alone before."""
     (tmp_path / "train.py").write_text(
-        """
+        f"""
 import keras, numpy as np, tfdist
 strategy = tfdist.distribute()
 model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
@@ -196,11 +197,10 @@ model.compile("sgd", "mse")
 model.fit(np.ones((8, 4)), np.ones(8), batch_size=4, verbose=0)
 if strategy.is_chief:
     model.evaluate(np.ones((8, 4)), np.ones(8), verbose=0)
-    raise SystemExit("No space left on device")
+    raise {error}("No space left on device")
 """
     )
-    rank = [sys.executable, "-m", "tfdist.cli.rank", sys.executable, "train.py"]
-    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", *rank]
+    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", *before, sys.executable, "train.py"]
     done = subprocess.run(
         command, cwd=tmp_path, env=launch_environ(tmp_path), capture_output=True, text=True, timeout=120, check=False
     )
