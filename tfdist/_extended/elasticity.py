@@ -203,15 +203,15 @@ class Elasticity:
 
     def _exit(self) -> None:
         """Takes leave; or says by the code that this process has failed where nobody can go on without it, or without another."""
-        is_late = self.has_trained and self._ranks.rank == 0  # it saves the model, which the others know nothing of
-        if is_late and os.environ.get(SAVES):
+        saves = self.has_trained and self._ranks.rank == 0  # the model, which the others know nothing of
+        if saves and os.environ.get(SAVES):
             pathlib.Path(os.environ[SAVES]).touch()
         if not self._agreement.has_failed and (self.has_trained or not self._fits):  # within a `fit`, it is lost
             self.members.mesh.take_leave()
-        elif self._agreement.has_failed and (self.members.mesh.is_broken or is_late):
+        elif self._agreement.has_failed and (self.members.mesh.is_broken or saves):
             sys.stdout.flush()
             sys.stderr.flush()
-            os._exit(FAILED_AFTER if is_late else TOO_FEW)
+            os._exit(FAILED_AFTER if saves else TOO_FEW)
 
     def _end_if_too_few(self) -> None:
         """Ends the job, saved where the user saves checkpoints; what comes after a `fit`, fewer may finish."""

@@ -50,7 +50,7 @@ def files_once(call: Any) -> Iterator[None]:
     succession.compare_checkpoints(table[:, 0].tolist())
     with contextlib.ExitStack() as stack:
         for checkpoint in checkpoints if KERAS_3 and (succession.is_written[ranks.rank] or ranks.now.is_elastic) else []:
-            stack.enter_context(_without_writing(checkpoint, call.model, succession.saved_elsewhere(call.model)))
+            stack.enter_context(_saving_by(checkpoint, call.model, succession.saved_elsewhere(call.model)))
         yield
     if any(succession.is_written) or ranks.now.is_elastic:  # a rank that is lost changes who writes
         ranks.meet(lambda: "end fit")
@@ -76,8 +76,8 @@ def _number(paths: Sequence[str]) -> int:
 
 
 @contextlib.contextmanager
-def _without_writing(checkpoint: Any, model: Any, saved: SavedElsewhere) -> Iterator[None]:
-    """Lets a ModelCheckpoint follow training, with its `best`, and save nothing, unless the ranks before it are lost."""
+def _saving_by(checkpoint: Any, model: Any, saved: SavedElsewhere) -> Iterator[None]:
+    """Lets a ModelCheckpoint follow training, with its `best`, and save only while `saved` says that it is this rank's turn."""
     checkpoint.set_model(saved)
     checkpoint.set_model = lambda model: None
     try:

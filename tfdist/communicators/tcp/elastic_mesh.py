@@ -40,8 +40,8 @@ class ElasticMesh(Mesh):
 
     A guest calls any rank, asks what it must know, waits until it is on a list, and then connects with all that are.
 
-    A process that has ended closes its connections; a network that is cut does not. Of two parts that cannot reach each other,
-    only the larger one goes on, or, of equal ones, that with the lowest rank.
+    A process that has ended closes its connections, after "leave" if it was done; a network that is cut does not. Of two parts
+    that cannot reach each other, the larger goes on, or, of equal ones, that with the lowest rank. Who is left out hears "out".
 
     Args:
         rank, addresses, timeout_s: See `Mesh`.
