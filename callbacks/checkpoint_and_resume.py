@@ -8,7 +8,6 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import keras
 import numpy as np
 
 from tfdist._extended.tensorflow_settings import keep_order_of_arithmetic
@@ -18,7 +17,7 @@ from tfdist._keras.running.settings import script_settings
 from tfdist._keras.state import callback_states
 from tfdist._keras.state.metric_state import metric_state, metrics_now, restore_metrics
 from tfdist._keras.state.training_state import has_clients, is_finite, restore_training, signature, training_state
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.arguments import check_number, local_folder
 from tfdist.callbacks._parts import checkpoint_file
 from tfdist.callbacks._parts.checkpoint_file import Checkpoint

@@ -5,7 +5,7 @@ import statistics
 import time
 from typing import Any
 
-import keras
+from tfdist._keras.version import keras
 
 
 def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:

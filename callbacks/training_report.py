@@ -8,7 +8,6 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
@@ -17,6 +16,7 @@ from tfdist._keras.optimizers.kinds import batches_of_update
 from tfdist._keras.optimizers.loss_scale import scale_of
 from tfdist._keras.optimizers.rates import rate_now
 from tfdist._keras.running.calls import watch_calls
+from tfdist._keras.version import keras
 from tfdist.arguments import local_folder
 from tfdist.callbacks._parts.global_batch import step_rows
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars

@@ -3,13 +3,12 @@
 from collections.abc import Callable
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.applying import apply_local, apply_sums, sum_gradients
 from tfdist._keras.optimizers.kinds import scales_loss, wants_local
 from tfdist._keras.optimizers.loss_scale import BaseLossScaleOptimizer
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.arguments import check_known, check_number
 from tfdist.ranks.ranks import ranks_of
 

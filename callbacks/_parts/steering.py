@@ -3,10 +3,9 @@
 import inspect
 from typing import Any
 
-import keras
-
 from tfdist._keras.optimizers.kinds import batches_of_update
 from tfdist._keras.running.calls import watch_calls
+from tfdist._keras.version import keras
 
 
 class Steering(keras.callbacks.Callback):

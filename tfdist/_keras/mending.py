@@ -2,8 +2,6 @@
 
 import functools
 
-import keras
-
 from tfdist._keras.losses.mended import mend_losses
 from tfdist._keras.losses.replicas import as_one_process
 from tfdist._keras.optimizers.accumulation import mend_optimizers
@@ -12,7 +10,7 @@ from tfdist._keras.running.calls import watch_calls
 from tfdist._keras.running.predictions import mend_predictions
 from tfdist._keras.saving import download_whole, save_atomically
 from tfdist._keras.state.random_states import mend_seeds
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 @functools.cache

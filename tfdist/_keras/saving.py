@@ -2,13 +2,12 @@
 
 import contextlib
 import functools
-import importlib
 import os
 import tempfile
 from collections.abc import Callable
 from typing import Any
 
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import KERAS_3, keras_module
 
 _WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
 _WRITERS |= (
@@ -25,14 +24,14 @@ def save_atomically() -> None:
     no hook for this, so the functions that write are wrapped; they do as before for every other model.
     """
     for name, functions in _WRITERS.items():
-        module = importlib.import_module(f"keras.src.{name}")
+        module = keras_module(f"src.{name}")
         for function in functions:
             setattr(module, function, _atomic(getattr(module, function)))
 
 
 def download_whole() -> None:
     """Makes `keras.utils.get_file` give no other rank a part of a file: each appears when it is whole, also out of an archive."""
-    module: Any = importlib.import_module(f"keras.src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
+    module: Any = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
     name = "extract_archive" if KERAS_3 else "_extract_archive"
     retrieve, extract = module.urlretrieve, getattr(module, name)
 

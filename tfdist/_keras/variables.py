@@ -3,10 +3,9 @@
 import re
 from typing import Any
 
-import keras
 import tensorflow as tf
 
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 def unwrap(variable: Any) -> tf.Variable:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.applying import apply_sums, build, deserialize
@@ -12,6 +11,7 @@ from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, scales_
 from tfdist._keras.optimizers.rates import rate_variable
 from tfdist._keras.optimizers.wrapper import Wrapper
 from tfdist._keras.variables import unwrap
+from tfdist._keras.version import keras
 
 
 @keras.saving.register_keras_serializable(package="tfdist")

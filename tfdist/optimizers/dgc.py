@@ -6,13 +6,13 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
 from tfdist._keras.optimizers.optimizer import LocalOptimizer
 from tfdist._keras.state.ownership import own, ownership_of, PARTS
 from tfdist._keras.variables import first_copy, unwrap
+from tfdist._keras.version import keras
 from tfdist.arguments import check_known, check_number
 from tfdist.optimizers.global_clip import clip
 from tfdist.optimizers.selection import join, select, split, to_wire

@@ -2,12 +2,12 @@
 
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.applying import apply_sums
 from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, clips, scales_loss, wants_local
 from tfdist._keras.optimizers.wrapper import Wrapper
+from tfdist._keras.version import keras
 from tfdist.arguments import check_number
 
 

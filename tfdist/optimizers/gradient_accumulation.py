@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.accumulation import accumulate
@@ -10,6 +9,7 @@ from tfdist._keras.optimizers.applying import apply_local
 from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, scales_loss
 from tfdist._keras.optimizers.wrapper import Wrapper
 from tfdist._keras.variables import read_number
+from tfdist._keras.version import keras
 
 
 @keras.saving.register_keras_serializable(package="tfdist")

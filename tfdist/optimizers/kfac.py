@@ -4,7 +4,6 @@ import logging
 from collections.abc import Collection
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._extended.sums.gradients import merge_duplicates
@@ -17,6 +16,7 @@ from tfdist._keras.optimizers.sharded import sum_for_owners
 from tfdist._keras.optimizers.wrapper import Wrapper
 from tfdist._keras.running.calls import current_call, is_jit_compiled
 from tfdist._keras.variables import first_copy, optimizers_of, unwrap, variable_path
+from tfdist._keras.version import keras
 from tfdist.arguments import check_number
 from tfdist.optimizers.kronecker.blocks import block_of
 from tfdist.optimizers.kronecker.curvature import Curvature, sum_over_owners

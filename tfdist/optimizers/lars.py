@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.optimizer import Optimizer
 from tfdist._keras.variables import first_copy, variable_path
+from tfdist._keras.version import keras
 from tfdist.arguments import check_number
 
 # Biases, and the scale and centre of normalisation: few numbers, whose norms say nothing about a layer.

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.optimizer import Optimizer
 from tfdist._keras.variables import unwrap
+from tfdist._keras.version import keras
 from tfdist.arguments import check_number
 
 

@@ -6,12 +6,12 @@ import timeit
 from collections.abc import Sequence
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
 from tfdist._keras.models.graph import layer_calls
 from tfdist._keras.variables import first_copy, unwrap
+from tfdist._keras.version import keras
 from tfdist.pipeline.partition import partition
 
 _BATCH, _REPEATS = 32, 5

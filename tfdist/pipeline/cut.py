@@ -4,10 +4,10 @@ import bisect
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.models.graph import layer_calls, LayerCall, model_ends
+from tfdist._keras.version import keras
 
 
 class Part(NamedTuple):

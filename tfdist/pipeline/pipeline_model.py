@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._extended.stage_owners import stage_owners
@@ -19,6 +18,7 @@ from tfdist._keras.optimizers.applying import build
 from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
 from tfdist._keras.running.calls import watch_calls
 from tfdist._keras.running.fits import steps_of_execution
+from tfdist._keras.version import keras
 from tfdist.arguments import check_known
 from tfdist.devices import default_devices, stage_devices
 from tfdist.inputs.marks import mark_of, numbered

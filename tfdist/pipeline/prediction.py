@@ -4,13 +4,13 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.models.pipelines import step_number
 from tfdist._keras.optimizers.nested import innermost
 from tfdist._keras.optimizers.slots import index_of
 from tfdist._keras.variables import first_copy, unwrap
+from tfdist._keras.version import keras
 
 
 def predict_weights(weights: Sequence[Any], updates: Sequence[Any], steps: int) -> list[Any]:

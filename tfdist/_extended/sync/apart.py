@@ -5,7 +5,6 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
@@ -16,7 +15,7 @@ from tfdist._extended.variables.state import assign
 from tfdist._keras.running.calls import Call, current_call
 from tfdist._keras.state.ownership import ownership_of, PARTS
 from tfdist._keras.variables import copies, first_copy, total_of, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.collectives.kept import Kept
 
 

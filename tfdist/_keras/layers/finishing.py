@@ -2,7 +2,7 @@
 
 from typing import Any
 
-import keras
+from tfdist._keras.version import keras
 
 
 def finish_layers(model: Any) -> bool:

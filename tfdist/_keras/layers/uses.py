@@ -8,11 +8,10 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 KINDS = (keras.layers.Dense, keras.layers.Conv2D, keras.layers.Embedding)
 _OTHER_RULES = (keras.layers.Conv2DTranspose, keras.layers.DepthwiseConv2D)

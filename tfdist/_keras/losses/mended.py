@@ -2,19 +2,17 @@
 
 import contextlib
 import functools
-import importlib
 import inspect
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.losses.metrics import following_outputs, mend_means
 from tfdist._keras.losses.replicas import in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
 from tfdist._keras.variables import depends_on_rows, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import is_keras_module, keras, KERAS_3, keras_module
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
@@ -40,7 +38,7 @@ def mend_own_losses(model: Any) -> None:
     for loss in tf.nest.flatten(getattr(model, "loss", None)):
         owner: Any = next((cls for cls in type(loss).__mro__ if "__call__" in vars(cls)), None)
         is_loss = isinstance(loss, keras.losses.Loss) and owner is not None
-        if is_loss and not hasattr(owner.__call__, "tfdist_wraps") and not owner.__module__.startswith("keras."):
+        if is_loss and not hasattr(owner.__call__, "tfdist_wraps") and not is_keras_module(owner.__module__):
             owner.__call__ = _given_all(owner.__call__)
 
 
@@ -123,7 +121,7 @@ def _relative(divisor: Any) -> Any:
 
 def _mend_keras_3() -> None:
     keras.layers.Layer._losses = _LossesOfReplica()
-    compiled: Any = importlib.import_module("keras.src.trainers.compile_utils").CompileLoss
+    compiled: Any = keras_module("src.trainers.compile_utils").CompileLoss
     compiled.call = following_outputs(compiled.call)
     keras.Model._aggregate_additional_loss = _counting_rows(keras.Model._aggregate_additional_loss)
     losses: Any = sys.modules[keras.losses.Loss.__module__]

@@ -6,10 +6,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.losses.replicas import in_replica, of_whole_batch, ranks
+from tfdist._keras.version import keras
 from tfdist.inputs.functions import trace
 
 _thread = threading.local()

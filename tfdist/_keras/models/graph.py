@@ -4,12 +4,11 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.variables import variable_path
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 class LayerCall(NamedTuple):

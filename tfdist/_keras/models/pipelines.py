@@ -5,14 +5,13 @@ import functools
 from collections.abc import Iterator
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.models.graph import outputs_like
 from tfdist._keras.optimizers.applying import apply_sums
 from tfdist._keras.optimizers.rates import count_variable
 from tfdist._keras.variables import copies, first_copy, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 def call_with_weights(model: Any, inputs: list[Any], weights: list[Any]) -> tuple[list[Any], list[Any]]:

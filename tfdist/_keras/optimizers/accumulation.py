@@ -3,11 +3,11 @@
 from collections.abc import Callable
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.applying import given_sums, is_given_sums, sum_gradients
 from tfdist._keras.state.ownership import own, UNTIL_UPDATE
+from tfdist._keras.version import keras
 from tfdist.ranks.ranks import ranks_of
 
 

@@ -6,12 +6,11 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 def adopt(optimizer: Any, strategy: Any) -> None:

@@ -4,11 +4,10 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 Gradients = list[Any]
 Variables = list[Any]

@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-import keras
-
 from tfdist._keras.optimizers.nested import leaves, nested
+from tfdist._keras.version import keras
 
 _ELEMENTWISE = ("SGD", "Adam", "AdamW", "Adagrad", "Adamax", "Nadam", "RMSprop", "Lion")
 

@@ -1,22 +1,20 @@
 """Loss scaling, as both Keras versions call it."""
 
-import importlib
 from collections.abc import Iterable
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.running.calls import current_call
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3, keras_module
 
 KerasLossScaleOptimizer: Any
 if KERAS_3:
     KerasLossScaleOptimizer = keras.optimizers.LossScaleOptimizer
 else:
-    KerasLossScaleOptimizer = importlib.import_module("keras.src.mixed_precision.loss_scale_optimizer").LossScaleOptimizerV3
+    KerasLossScaleOptimizer = keras_module("src.mixed_precision.loss_scale_optimizer").LossScaleOptimizerV3
 
 
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):

@@ -4,12 +4,11 @@ import abc
 from collections.abc import Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.slots import Slots
 from tfdist._keras.variables import first_copy, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 _ONLY_KERAS_3 = ("loss_scale_factor", "gradient_accumulation_steps")
 

@@ -4,12 +4,11 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.nested import innermost, leaves
 from tfdist._keras.variables import copies, read_number, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 def rate_variable(optimizer: Any) -> tf.Variable:

@@ -4,12 +4,11 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.nested import leaves, nested
 from tfdist._keras.variables import copies, fill, optimizer_variables, unwrap, variable_path
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 # They divide their moments by 1 - beta^t, which is right only if t began with the moments.
 _COUNT_FROM_ZERO = ("Adam", "AdamW", "Adamax", "Nadam", "Lamb", "LAMB", "NovoGrad", "RectifiedAdam", "Yogi", "LazyAdam", "Muon")

@@ -5,12 +5,11 @@ from __future__ import annotations
 import abc
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.optimizers.applying import build, deserialize, Gradients, sum_gradients, Variables
 from tfdist._keras.optimizers.slots import Slots
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 
 
 def _of_inner(name: str) -> property:

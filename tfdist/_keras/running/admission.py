@@ -2,8 +2,6 @@
 
 from typing import Any
 
-import keras
-
 from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.running.calls import within
 from tfdist._keras.running.fits import fit_callbacks, go_on_as_told, Place, read_on, running_fit
@@ -11,6 +9,7 @@ from tfdist._keras.state import callback_states
 from tfdist._keras.state.random_states import random_state, set_random_state
 from tfdist._keras.state.training_state import build_optimizer
 from tfdist._keras.variables import training_variables_of
+from tfdist._keras.version import keras
 
 
 class Admission(keras.callbacks.Callback):

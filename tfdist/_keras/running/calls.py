@@ -10,14 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType, GeneratorType
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.losses.mended import mend_own_losses
 from tfdist._keras.running.apart import bring_together, check_not_apart
 from tfdist._keras.running.files_once import files_once
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3, VERSION
+from tfdist._keras.version import keras, KERAS_3, VERSION
 from tfdist.inputs.differences import reads_data
 
 _METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")

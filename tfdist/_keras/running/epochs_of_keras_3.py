@@ -4,7 +4,6 @@ import warnings
 from collections.abc import Iterator
 from typing import Any
 
-import keras
 from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
@@ -13,6 +12,7 @@ from tfdist._keras.running.calls import current_call, forbids_reading_ahead, not
 from tfdist._keras.running.fits import Place, running_fit
 from tfdist._keras.running.own_rows import with_own_rows
 from tfdist._keras.running.steps import repeat_steps
+from tfdist._keras.version import keras
 
 
 class Epochs(BetweenSteps, trainer.TFEpochIterator):

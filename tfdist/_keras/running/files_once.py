@@ -6,12 +6,11 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
 from tfdist._keras.running.succession import SavedElsewhere, Succession
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.ranks.ranks import ranks_of
 
 _CHECKPOINT, _BACKUP = keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAndRestore

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.running.calls import current_call, is_trained_on
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.inputs.grain_batches import GrainBatches, read_grain
 from tfdist.inputs.own_rows import MARK, OwnRows, PARTS
 from tfdist.ranks.world import World

@@ -7,10 +7,10 @@ import pathlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import keras
 import numpy as np
 
 from tfdist._keras.saving import whole_slots
+from tfdist._keras.version import keras
 
 _LOGGERS = (keras.callbacks.CSVLogger, keras.callbacks.TensorBoard)
 _OF_RANK_0 = (*_LOGGERS, keras.callbacks.BackupAndRestore)

@@ -4,8 +4,9 @@ import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-import keras
 import numpy as np
+
+from tfdist._keras.version import keras
 
 _PLAIN = (bool, int, float, type(None))
 # What Keras's own callbacks count and compare with; their other attributes are the arguments of this run.

@@ -1,16 +1,15 @@
 """The global random generators of Python and NumPy, and Keras's seeds."""
 
 import functools
-import importlib
 import random
 import weakref
 from typing import Any
 
-import keras
 import numpy as np
 import tensorflow as tf
 
 from tfdist._keras.losses.replicas import in_replica, ranks
+from tfdist._keras.version import keras, keras_module
 
 _PYTHON, _NUMPY = 625, 624
 _GAUSS = 1
@@ -40,11 +39,11 @@ def seed_offset() -> int:
 
 def mend_seeds() -> None:
     """Lets each replica draw numbers of its own, as for dropout: Keras 3 gives all of them the same seeds."""
-    module: Any = importlib.import_module("keras.src.random.seed_generator")
+    module: Any = keras_module("src.random.seed_generator")
     find, original = module.global_seed_generator, keras.random.SeedGenerator.next
     made: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
     left: list[Any] = []  # graphs go on with them
-    state: Any = importlib.import_module("keras.src.backend.common.global_state")
+    state: Any = keras_module("src.backend.common.global_state")
     set_attribute = state.set_global_attribute
 
     def global_seed_generator() -> Any:

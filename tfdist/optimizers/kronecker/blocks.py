@@ -4,11 +4,11 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tfdist._keras.layers.uses import Use, weight_of
 from tfdist._keras.variables import unwrap
+from tfdist._keras.version import keras
 
 
 class Block:
