@@ -26,7 +26,7 @@ from typing import NamedTuple
 import pytest
 
 from tests import rank as rank_program
-from tests.preloaded import preloaded, Process, PYTHONPATH
+from tests.preloaded import LEGACY_KERAS, preloaded, Process, PYTHONPATH
 
 ROOT = pathlib.Path(__file__).parent.parent
 RANK_PROGRAM = [sys.executable, "-S", rank_program.__file__]  # it needs no packages, and starts sooner without a look at them
@@ -83,7 +83,8 @@ def run_on_ranks(function: Callable[[], None], layout: Layout, timeout_s: float,
     skip_unless_installed(layout.launcher)
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-ranks-"))
     try:
-        rank = [*RANK_PROGRAM, preloaded(), str(folder), function.__module__, function.__name__]
+        server = preloaded(legacy_keras=True) if LEGACY_KERAS.items() <= (environ or {}).items() else preloaded()
+        rank = [*RANK_PROGRAM, server, str(folder), function.__module__, function.__name__]
         environ = launch_environ(folder) | {"TFDIST_TEST_DEVICES": str(layout.devices)} | (environ or {})
         in_time = _launch([*launch_command(layout), *rank], folder, timeout_s, environ)
         failures = _failures(folder, layout, in_time, timeout_s)

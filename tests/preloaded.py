@@ -27,17 +27,22 @@ from typing import Any
 
 ROOT = pathlib.Path(__file__).parent.parent
 PYTHONPATH = os.pathsep.join([str(ROOT), str(ROOT / "tests" / "start")])
+LEGACY_KERAS = {"TF_USE_LEGACY_KERAS": "1"}
 _MODULES = ("tensorflow", "keras", "pytest", "tfdist.strategy", "tfdist.callbacks", "tfdist.optimizers", "tfdist.pipeline")
 
 
 @functools.cache
-def preloaded() -> str:
-    """The socket of this process's server, which is started at the first call."""
+def preloaded(legacy_keras: bool = False) -> str:
+    """The socket of this process's server, which is started at the first call.
+
+    With `legacy_keras` it is a second server, which has imported only TensorFlow, under TF_USE_LEGACY_KERAS=1.
+    """
     folder = tempfile.mkdtemp(prefix="tfdist-preloaded-")
     path = os.path.join(folder, "socket")
-    environ = os.environ | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH}
+    environ = os.environ | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH} | (LEGACY_KERAS if legacy_keras else {})
+    modules = ("tensorflow", "pytest") if legacy_keras else _MODULES
     server = subprocess.Popen(
-        [sys.executable, "-W", "ignore", __file__, path],
+        [sys.executable, "-W", "ignore", __file__, path, *modules],
         env=environ,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -106,8 +111,8 @@ def die_with_parent() -> None:
 # In the server -------------------------------------------------------------------------------------------------------------
 
 
-def _serve(path: str) -> None:
-    for module in _MODULES:
+def _serve(path: str, *modules: str) -> None:
+    for module in modules:
         importlib.import_module(module)
     _trace_something()
     # What is imported is neither looked at nor copied by the collector of each fork.
@@ -185,4 +190,4 @@ def _become(request: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    _serve(sys.argv[1])
+    _serve(*sys.argv[1:])

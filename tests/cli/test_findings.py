@@ -39,6 +39,12 @@ def test_what_is_well_has_no_problem(packages):
     assert {finding.level for finding in find(facts(packages=packages))} == {"note"}
 
 
+def test_tf_keras_must_have_the_minor_version_of_tensorflow():
+    assert not listed(facts(packages=CURRENT | {"tf_keras": "2.21.0"}), "warning")
+    (warning,) = listed(facts(packages=CURRENT | {"tf_keras": "2.22.0"}), "warning")
+    assert warning.endswith("pip install --no-deps 'tf_keras==2.21.*'")
+
+
 def trials(mpirun=None, horovodrun=None):
     both = (("mpirun", mpirun), ("horovodrun", horovodrun))
     return {"trials": tuple(Trial(name, 1.0, found) for name, found in both if found)}

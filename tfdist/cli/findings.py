@@ -33,6 +33,10 @@ def _versions(facts: Facts) -> Iterator[Finding]:
         yield Finding("failure", "TensorFlow 2.15 was built for NumPy 1.", "pip install 'numpy<2'")
     if facts.has("tensorflow-addons") and not facts.has("tensorflow", "2.15."):
         yield Finding("failure", "tensorflow-addons imports on no TensorFlow after 2.15.", "pip uninstall tensorflow-addons")
+    minor = ".".join(facts.packages.get("tensorflow", "").split(".")[:2])
+    if minor and facts.has("tf_keras") and not facts.has("tf_keras", f"{minor}."):
+        what = f"tf_keras {facts.packages['tf_keras']} was not made for TensorFlow {minor}."
+        yield Finding("warning", what, f"pip install --no-deps 'tf_keras=={minor}.*'")
     if name_stack(facts.packages) not in STACKS:
         have = " and ".join(f"{name} {facts.packages.get(name, 'missing')}" for name in ("tensorflow", "keras"))
         tested = " ".join(f"'{name}=={newest}.*'" for name, (_, newest) in STACKS["current"].items())

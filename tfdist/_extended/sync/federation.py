@@ -24,7 +24,7 @@ from tfdist._extended.variables.replicated import MirroredVariable
 from tfdist._extended.variables.state import assign
 from tfdist._keras.optimizers.kinds import scales_loss
 from tfdist._keras.variables import first_copy, more_optimizers
-from tfdist._keras.version import KERAS_3, VERSION
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.inputs.rows import empty_like
 from tfdist.plans.clients import deal_clients, draw_clients
 from tfdist.ranks.ranks import Ranks
@@ -60,7 +60,7 @@ class Federation(Rounds):
         super().begin_fit(arguments)
         if self._has_own_data and not KERAS_3:
             raise ValueError(
-                f"Ranks with data of their own need Keras 3, or `clients`. Received: FederatedAveraging, Keras {VERSION}."
+                f"Ranks with data of their own need Keras 3, or `clients`. Received: FederatedAveraging, Keras {keras.__version__}."
             )
         if arguments.get("validation_split") and self._has_own_data:
             raise ValueError(

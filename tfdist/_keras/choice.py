@@ -1,0 +1,123 @@
+"""The choice between the packages `keras` and `tf_keras`, of which tfdist patches and subclasses one in each process.
+
+`TF_USE_LEGACY_KERAS=1` does not say which one a program trains with: libraries set it in programs that use Keras 3. So where both
+are possible, the choice waits for the first of these:
+
+```
+a layer, optimizer, metric or loss of `keras` is created    keras
+a model or optimizer of `tf_keras` is created               tf_keras
+tfdist needs Keras, as to define its optimizers             tf_keras if the program has used only that so far, else keras
+```
+
+A layer of `tf_keras` is not enough, since a Keras 3 program may preprocess its data with `tf.keras.layers`.
+"""
+
+import contextlib
+import functools
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+
+from tfdist.arguments import check_known
+
+PACKAGES = ("keras", "tf_keras")
+OVERRIDE = "TFDIST_KERAS"
+
+
+class KerasChoice:
+    """Which Keras package this process uses.
+
+    Attributes:
+        chosen: The package, or None while both are possible.
+    """
+
+    def __init__(self) -> None:
+        self.chosen: ModuleType | None = None
+        self._waiting: list[Callable[[], None]] = []
+        self._hooks = contextlib.ExitStack()
+        # Read before Keras 3 is imported here. With the legacy variable set, TensorFlow does not import it.
+        uses_tf_keras = "tensorflow.keras" in sys.modules or "tf_keras.api._v2.keras" in sys.modules
+        self._default = "tf_keras" if uses_tf_keras and "keras" not in sys.modules else "keras"
+        candidates = _candidates()
+        if len(candidates) == 1:
+            self._choose(candidates[0])
+        else:
+            self._watch(*candidates)
+
+    def resolve(self) -> ModuleType:
+        """The chosen package; chooses now if that is still open."""
+        return self.chosen or self._choose(self.peek())
+
+    def peek(self) -> ModuleType:
+        """What `resolve` would return now, without choosing."""
+        return self.chosen or sys.modules[self._default]
+
+    def when_chosen(self, action: Callable[[], None]) -> None:
+        """Calls `action` as soon as the package is chosen, which may be now."""
+        if self.chosen is None:
+            self._waiting.append(action)
+        else:
+            action()
+
+    def _choose(self, package: ModuleType) -> ModuleType:
+        self.chosen = package
+        self._hooks.close()
+        while self._waiting:
+            self._waiting.pop(0)()
+        return package
+
+    def _watch(self, keras: ModuleType, tf_keras: ModuleType) -> None:
+        for cls in (keras.layers.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.losses.Loss):
+            self._before_init(cls, lambda: self._choose(keras))
+        for cls in (tf_keras.Model, tf_keras.optimizers.Optimizer, tf_keras.optimizers.legacy.Optimizer):
+            self._before_init(cls, lambda: self._choose(tf_keras))
+        self._before_init(tf_keras.layers.Layer, lambda: setattr(self, "_default", "tf_keras"))
+
+    def _before_init(self, cls: type[object], action: Callable[[], object]) -> None:
+        """Calls `action` whenever an instance of `cls` is initialized, until the package is chosen."""
+        original = cls.__init__
+
+        @functools.wraps(original)
+        def init(instance: object, /, *args: object, **kwargs: object) -> None:
+            action()
+            # A choice removes this hook, and may patch the constructor.
+            (original if self.chosen is None else cls.__init__)(instance, *args, **kwargs)
+
+        # Keras derives a layer's default config from the signature, and does not follow `__wrapped__`.
+        init.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
+        if "__init__" in vars(cls):
+            self._hooks.callback(setattr, cls, "__init__", original)
+        else:
+            self._hooks.callback(delattr, cls, "__init__")
+        cls.__init__ = init  # type: ignore[method-assign, assignment]
+
+
+def backend_of(package: ModuleType) -> str:
+    """The name of the backend that a Keras package computes with."""
+    return package.backend.backend()
+
+
+def _candidates() -> list[ModuleType]:
+    """The packages that the program may train with, imported, in the order of `PACKAGES`."""
+    if name := os.environ.get(OVERRIDE):
+        check_known(OVERRIDE, name, PACKAGES)
+        return [importlib.import_module(name)]
+    is_legacy = os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")  # the values that TensorFlow accepts
+    tf_keras = _try_import("tf_keras") if is_legacy else sys.modules.get("tf_keras")
+    if tf_keras is None:
+        return [importlib.import_module("keras")]
+    keras = _try_import("keras")
+    if keras is None or (is_legacy and backend_of(keras) != "tensorflow"):
+        return [tf_keras]
+    return [keras, tf_keras] if backend_of(keras) == "tensorflow" else [keras]
+
+
+def _try_import(name: str) -> ModuleType | None:
+    """A package, or None if it is missing or does not fit this TensorFlow: the program may never use it."""
+    try:
+        return importlib.import_module(name)
+    except (ImportError, AttributeError):
+        return None
