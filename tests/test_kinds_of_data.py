@@ -1,5 +1,6 @@
 """Whatever Keras takes as data gives what one process gives: each kind of `x`, one input and two, of known length or not."""
 
+import contextlib
 import itertools
 import time
 import warnings
@@ -11,6 +12,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import alone
+from tests.training import assert_same_training, dense, init
 
 L = keras.layers
 ROWS, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 rows
@@ -196,6 +198,9 @@ def test_a_loop_within_fit_reads_its_own_rows():
 class KnowsItsRows(keras.layers.Layer):
     """Needs the number of rows when the step is traced, as layers with a state for each row do."""
 
+    def build(self, input_shape):
+        self.built_for = tuple(input_shape)
+
     def call(self, x):
         return x * tf.ones((x.shape[0], 1))
 
@@ -203,18 +208,29 @@ class KnowsItsRows(keras.layers.Layer):
 @on_ranks(Layout(1, 2))
 def test_models_are_built_by_what_a_replica_is_given():
     strategy = tfdist.HierarchicalStrategy()
-    rows = tf.data.Dataset.from_tensor_slices((np.ones((16, 3), "float32"), np.ones((16, 1), "float32")))
-    with strategy.scope():
-        model = keras.Sequential([KnowsItsRows(), L.Dense(1)])
-        model.compile("sgd", "mse")
-    model.fit(rows.batch(4, drop_remainder=True), shuffle=False, verbose=0)
+    rng = np.random.default_rng(0)
+    x, y = rng.normal(size=(16, 3)).astype("float32"), rng.normal(size=(16, 1)).astype("float32")
 
-    words = tf.data.Dataset.from_tensor_slices(([["a"], ["b"]] * 8, np.ones((16, 1), "float32")))
-    with strategy.scope():
-        model = keras.Sequential([L.StringLookup(vocabulary=["a", "b"]), L.Embedding(4, 2), L.Flatten(), L.Dense(1)])
-        model.compile("sgd", "mse")
+    def fit(scope, layers, data, **kwargs):
+        keras.utils.set_random_seed(0)
+        with scope:
+            model = keras.Sequential([*layers(), dense(1, seed=1)])
+            model.compile("sgd", "mse")
+        return model, model.fit(data, shuffle=False, verbose=0, **kwargs).history
+
+    rows = tf.data.Dataset.from_tensor_slices((x, y)).batch(4, drop_remainder=True)
+    results = [fit(scope, lambda: [KnowsItsRows()], rows) for scope in (strategy.scope(), contextlib.nullcontext())]
+    assert [model.layers[0].built_for for model, _ in results] == [(2, 3), (4, 3)]
+    assert_same_training(results)
+
+    def lookup():
+        return [L.StringLookup(vocabulary=["a", "b"]), L.Embedding(4, 2, embeddings_initializer=init(2)), L.Flatten()]
+
+    # A function's dataset gives the batches of one replica, so two of them make a global batch.
+    words = tf.data.Dataset.from_tensor_slices(([["a"], ["b"]] * 8, y))
     distributed = strategy.distribute_datasets_from_function(lambda context: words.batch(4))
-    model.fit(distributed, steps_per_epoch=2, shuffle=False, verbose=0)
+    ours = fit(strategy.scope(), lookup, distributed, steps_per_epoch=2)
+    assert_same_training([ours, fit(contextlib.nullcontext(), lookup, words.batch(8))])
 
 
 def without_length(x, y):

@@ -14,6 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
+from tests.training import assert_equal_on_all_ranks
 from tfdist.agreement import RankMismatchError
 
 KERAS_3 = not keras.__version__.startswith("2.")
@@ -161,6 +162,12 @@ def test_random_changes_may_differ():
         model = counting_model(strategy)
         noisy = Dataset.from_tensor_slices((images, labels)).map(random_image, 4).batch(BATCH)
         model.fit(noisy, epochs=2, shuffle=False, verbose=0)
+        assert int(model.optimizer.iterations.numpy()) == 2 * ROWS // BATCH
+        assert_equal_on_all_ranks(strategy, model.get_weights())
+        # Each weight has lost 1 an epoch for its own sample, and a draw from [0, 1) for every sample: mean 0.5, variance 1/12.
+        draws = 2 * ROWS
+        mean_draw = (-model.get_weights()[0].mean() - 2) / draws
+        assert abs(mean_draw - 0.5) < 6 * np.sqrt(1 / 12 / (draws * ROWS))
 
 
 def slowly(text):
