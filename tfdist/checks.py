@@ -115,7 +115,8 @@ def check_reduction(strategy: Any) -> None:
     replicas = strategy.num_replicas_in_sync
     expected = _KNOWN * replicas * (replicas + 1) / 2
     # Called by its name, it would be counted as one function that is traced again by each strategy, and TensorFlow would warn.
-    reduction = tf.function(lambda: strategy.run(known), autograph=False).get_concrete_function()
+    # The base class's `run`, because ours would choose a Keras package before the program has.
+    reduction = tf.function(lambda: tf.distribute.Strategy.run(strategy, known), autograph=False).get_concrete_function()
     received = [each for total in reduction() for each in strategy.experimental_local_results(total)]
     for rows in (np.reshape(each, [-1, len(_KNOWN)]) for each in received):
         if not (rows == expected).all():

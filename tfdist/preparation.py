@@ -10,15 +10,13 @@ from tfdist._extended.datasets.own_data import is_own
 from tfdist._extended.seeds import share_seeds
 from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.optimizers.adoption import adopt, make_replica_safe
-from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
 from tfdist._keras.running.calls import Call, current_call, is_trained_on
 from tfdist._keras.running.settings import call_settings, lasting_settings
 from tfdist._keras.state.training_state import build_optimizer
 from tfdist._keras.variables import all_variables, first_copy, unwrap
-from tfdist._keras.version import VERSION
+from tfdist._keras.version import keras
 from tfdist.agreement import Agreement
 from tfdist.checks import check_call, check_compression, check_reduction, check_shuffle
-from tfdist.mixed_precision import LossScaleOptimizer
 
 
 class Preparation:
@@ -67,6 +65,10 @@ class Preparation:
         is_client = apart is not None and apart.reads_own_data and is_trained_on(call)
         batch_size = None if dataset is None or is_client else static_batch_size(dataset)
         if call is not None:
+            # Imported late, since they subclass Keras: see `_keras/version.py`.
+            from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
+            from tfdist.mixed_precision import LossScaleOptimizer
+
             # By the policy OFF, a batch is that of one rank.
             of_all = None if dataset is None or is_own(dataset) else batch_size
             check_call(call, getattr(dataset, "element_spec", None), of_all, self._strategy.topology)
@@ -121,4 +123,4 @@ class Preparation:
 def versions() -> dict[str, str]:
     """Those of what trains."""
     # To import the package here, which names all that is public, would turn the order of imports round.
-    return {"tensorflow": tf.__version__, "keras": VERSION, "tfdist": sys.modules["tfdist"].__version__}
+    return {"tensorflow": tf.__version__, "keras": keras.__version__, "tfdist": sys.modules["tfdist"].__version__}

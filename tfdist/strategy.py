@@ -23,7 +23,9 @@ from tfdist._keras.layers.finishing import finish_layers
 from tfdist._keras.mending import mend_keras
 from tfdist._keras.optimizers.adoption import adopt
 from tfdist._keras.running.calls import current_call, global_metrics
+from tfdist._keras.unsupported import check_backend, check_keras_package
 from tfdist._keras.variables import optimizer_variables, training_variables_of
+from tfdist._keras.version import choice
 from tfdist.agreement import Agreement, DataReport
 from tfdist.arguments import check_known
 from tfdist.collectives.executor import Executor
@@ -101,6 +103,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         elastic: bool | None = None,
         shard_optimizer: bool | Literal["hosts"] = False,
     ) -> None:
+        check_backend()
         check_known("check_input", check_input, get_args(InputCheck))
         compression = compression_of(compression)
         check_known("algorithm", algorithm, ALGORITHMS)
@@ -159,7 +162,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         set_alike(world, control, self._agreement)
         if engine.is_elastic:
             self.extended.elasticity.share_start()
-        mend_keras()
+        choice.when_chosen(mend_keras)
 
     @property
     def _world(self) -> World:
@@ -265,6 +268,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @tf.autograph.experimental.do_not_convert
     def _run(self, fn: Any, args: Any, kwargs: Any, options: Any) -> Any:
+        check_keras_package()
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs

@@ -27,11 +27,11 @@ from tfdist._extended.step.batch_part import BatchPart
 from tfdist._extended.step.outputs import mean_outputs, put_together, sum_with_metrics
 from tfdist._extended.step.step import Step
 from tfdist._extended.sums.gradients import mean
+from tfdist._extended.sums.shapes import set_gradient_shapes
 from tfdist._extended.variables import host_variable
 from tfdist._extended.variables.new_variables import NewVariables
 from tfdist._extended.variables.replicated import MirroredVariable, OnReadVariable, OUR_CLASSES
 from tfdist._extended.variables.state import State
-from tfdist._keras.optimizers.loss_scale import check_decision
 from tfdist._keras.running.calls import current_call, has_own_loss, names_replicas, passes_whole_batch
 from tfdist.checks import check_not_compiled
 from tfdist.inputs.marks import mark_of, numbered
@@ -133,6 +133,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             self.drawer = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
         if is_inside:
             # Optimizers call replicas again where these decide something together.
+            from tfdist._keras.optimizers.loss_scale import check_decision  # subclasses Keras: see `_keras/version.py`
+
             check_decision(getattr(fn, "__self__", None))
         if is_inside or not self._world.has_other_replicas:
             return super()._call_for_each_replica(fn, args, kwargs)
@@ -204,7 +206,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if not all(isinstance(to, MirroredVariable) and to.trainable for to in places):
             totals = self.ranks.sum(given, "exact")
         else:
-            _tell_shapes(value_destination_pairs)
+            set_gradient_shapes(value_destination_pairs)
             if step is not None:
                 step.summed_to, step.summed = places[0], step.summed | set(map(id, places))
             totals = sum_with_metrics(given, self.ranks)
@@ -270,14 +272,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             yield
         finally:
             self._devices = before
-
-
-def _tell_shapes(gradients: Any) -> None:
-    """TensorFlow does not always know the shapes of gradients, and not the same ones on all ranks, which compare what they sum."""
-    for gradient, variable in gradients:
-        for copy in getattr(gradient, "values", (gradient,)) if not isinstance(gradient, tf.IndexedSlices) else ():
-            if isinstance(copy, tf.Tensor):
-                copy.set_shape(variable.shape)
 
 
 def _as_tensor(value: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._keras.losses.replicas import in_replica, of_whole_batch, ranks
-from tfdist._keras.version import keras
+from tfdist._keras.version import is_keras_module, keras
 from tfdist.inputs.functions import trace
 
 _thread = threading.local()
@@ -70,7 +70,7 @@ def following_outputs(call: Callable[..., Any]) -> Callable[..., Any]:
 
 def _returns_one_number(metric: Any, y_true: Any, y_pred: Any) -> bool:
     """Whether a metric's function is a user's, and gives no value for each row; it is traced once to know."""
-    if str(getattr(metric._fn, "__module__", "keras.")).startswith("keras."):
+    if is_keras_module(str(getattr(metric._fn, "__module__", "keras."))):
         return False
     if metric not in _is_one_number:
         try:

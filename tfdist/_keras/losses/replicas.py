@@ -9,6 +9,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist._keras.version import is_keras_module
 from tfdist.inputs.functions import trace, why_not_row_wise
 
 _thread = threading.local()
@@ -61,7 +62,7 @@ def _look(loss: Any, y_true: Any, y_pred: Any) -> str:
     if any(tensor.shape.rank == 0 for tensor in function.graph.outputs):
         return "returns one number for a whole batch"
     modules = (type(loss).__module__, str(getattr(getattr(loss, "fn", None), "__module__", "keras.")))
-    if not all(module.startswith("keras.") for module in modules):
+    if not all(is_keras_module(module) for module in modules):
         return why_not_row_wise(function.graph)
     return "compares rows" if _compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
 

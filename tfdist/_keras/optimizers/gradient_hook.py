@@ -11,7 +11,9 @@ from tfdist._keras.optimizers.nested import leaves
 from tfdist._keras.variables import unwrap
 from tfdist._keras.version import KERAS_3
 
-_STEP_METHOD = "_backend_update_step" if KERAS_3 else "_internal_apply_gradients"
+
+def _step_method() -> str:
+    return "_backend_update_step" if KERAS_3 else "_internal_apply_gradients"
 
 
 def hook_gradients(optimizer: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None:
@@ -21,14 +23,14 @@ def hook_gradients(optimizer: Any, noise: Callable[[int, Any, Any], Any], owner:
     `owner` is what `owner_of_hook` returns.
     """
     for inner in leaves(optimizer):
-        if not hasattr(inner, _STEP_METHOD):
+        if not hasattr(inner, _step_method()):
             name = type(inner).__name__
             raise ValueError(f"A legacy optimizer cannot be given noise; use one of keras.optimizers. Received: {name}.")
         _hook(inner, noise, owner)
 
 
 def _hook(inner: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None:
-    original = getattr(inner, _STEP_METHOD)
+    original = getattr(inner, _step_method())
 
     def add(gradients: Any) -> list[Any]:
         # Keras 3 and optimizers that sum themselves have not summed yet: each replica must add a part.
@@ -48,7 +50,7 @@ def _hook(inner: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None
             return original(list(zip(add(gradients), variables, strict=True)))
 
     step.owner = owner  # type: ignore[attr-defined]
-    object.__setattr__(inner, _STEP_METHOD, step)
+    object.__setattr__(inner, _step_method(), step)
 
 
 def _share() -> Any:
@@ -61,12 +63,12 @@ def _share() -> Any:
 
 def unhook_gradients(optimizer: Any) -> None:
     for inner in leaves(optimizer):
-        vars(inner).pop(_STEP_METHOD, None)
+        vars(inner).pop(_step_method(), None)
 
 
 def owner_of_hook(optimizer: Any) -> Any:
     """For whom `hook_gradients` was called, and not taken back; None if it was not."""
-    hooks = (vars(inner).get(_STEP_METHOD) for inner in leaves(optimizer))
+    hooks = (vars(inner).get(_step_method()) for inner in leaves(optimizer))
     return next((hook.owner for hook in hooks if hasattr(hook, "owner")), None)
 
 

@@ -14,9 +14,8 @@ import tensorflow as tf
 
 from tfdist._keras.losses.mended import mend_own_losses
 from tfdist._keras.running.apart import bring_together, check_not_apart
-from tfdist._keras.running.files_once import files_once
 from tfdist._keras.variables import unwrap
-from tfdist._keras.version import keras, KERAS_3, VERSION
+from tfdist._keras.version import is_keras_module, keras, KERAS_3
 from tfdist.inputs.differences import reads_data
 
 _METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
@@ -83,10 +82,10 @@ def _find_call() -> Call | None:
         if frame.f_code.co_name in _METHODS and isinstance(given.get("self"), keras.Model):
             call = Call(frame.f_code.co_name, given["self"], given)
             call.epochs = given.get("epoch_iterator", given.get("data_handler"))
-            if call.method == "fit" and call.callbacks and not call.epochs and frame.f_globals["__name__"].startswith("keras."):
+            if call.method == "fit" and call.callbacks and not call.epochs and is_keras_module(frame.f_globals["__name__"]):
                 raise RuntimeError(
                     "The steps of `fit` are not where other versions of Keras keep them: make the callbacks before you call `fit`. "
-                    f"Received: Keras {VERSION}."
+                    f"Received: Keras {keras.__version__}."
                 )
             return call
         frame = frame.f_back
@@ -123,6 +122,8 @@ def note_epochs(epochs: Any) -> None:
 
 
 def _watched(method: Any) -> Any:
+    from tfdist._keras.running.files_once import files_once  # subclasses Keras: see `_keras/version.py`
+
     signature = inspect.signature(method)
 
     @functools.wraps(method)
@@ -170,7 +171,7 @@ def is_trained_on(call: Call | None) -> bool:
 
 def passes_whole_batch(call: Call | None) -> bool:
     """Whether every replica is handed the same whole batch, which it must then take its rows of."""
-    return KERAS_3 and call is not None and call.method.endswith("_on_batch")
+    return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
 def forbids_reading_ahead(call: Call | None) -> bool:
@@ -178,7 +179,9 @@ def forbids_reading_ahead(call: Call | None) -> bool:
 
     Or a `PyDataset` that is read on in the next epoch: between two, its workers rest, and must not be asked.
     """
-    given = call.arguments if call else {}
+    if call is None:
+        return False
+    given = call.arguments
     kind, x = getattr(keras.utils, "PyDataset", keras.utils.Sequence), given.get("x")
     is_read_on = isinstance(x, kind) and bool(given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None)
     return is_read_on or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
@@ -207,7 +210,11 @@ def _own_functions(call: Call | None) -> dict[str, Any]:
 def _users_classes(call: Call | None) -> list[type]:
     """The classes of the running model that are neither Keras's nor ours."""
     classes = type(call.model).__mro__ if call else ()
-    return [cls for cls in classes if not cls.__module__.startswith(("keras.", "tfdist.")) and cls is not object]
+    return [
+        cls
+        for cls in classes
+        if not is_keras_module(cls.__module__) and not cls.__module__.startswith("tfdist.") and cls is not object
+    ]
 
 
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
