@@ -150,17 +150,12 @@ def looked_up():
     return keras.Model(inputs, keras.layers.Dense(1, kernel_initializer="ones")(x))
 
 
-def test_whole_numbers_go_from_stage_to_stage_and_masks_do_not():
+def test_whole_numbers_go_from_stage_to_stage():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
     mine, plain = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3])), compiled(looked_up())
     fit(mine, data)
     fit(plain, data)
     assert_close(mine.model.get_weights(), plain.get_weights())
-    L = keras.layers
-    masked = keras.Sequential([keras.Input((3,)), L.Embedding(4, 2, mask_zero=True), L.GlobalAveragePooling1D(), L.Dense(1)])
-    with pytest.raises(ValueError, match="padding would be trained on"):
-        PipelineModel(masked, ["CPU:0"] * 2, balance=[1, 2])
-    PipelineModel(masked, ["CPU:0"] * 2, balance=[2, 1])
 
 
 @on_ranks(Layout(2, 1, "mpi"))

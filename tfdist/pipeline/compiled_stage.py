@@ -5,10 +5,10 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.models.graph import model_ends
+from tfdist._keras.models.masks import attach_mask, mask_of
 from tfdist._keras.models.pipelines import call_with_weights
 from tfdist._keras.variables import first_copy, unwrap, variable_path
-from tfdist.pipeline.cut import spec_of
+from tfdist.pipeline.cut import Cut
 
 # What may stand between a weight and its use without being worth keeping.
 _VIEWS = ("Cast", "Identity")
@@ -26,13 +26,13 @@ class CompiledStage:
     `recompute`, what is kept are the inputs and what random and stateful operations gave; the rest is computed again.
     """
 
-    def __init__(self, model: Any, device: str, wants_input_gradients: bool, recompute: bool = False) -> None:
-        self.device = device
+    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool = False) -> None:
+        self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
         others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
         self.statistics = [variable for variable in others if variable.dtype.is_floating]
-        self._model, self._wants_input_gradients, self._recompute = model, wants_input_gradients, recompute
-        self._input_specs, self._output_specs = ([spec_of(tensor) for tensor in ends] for ends in model_ends(model))
+        self._model, self._wants_input_gradients, self._recompute = model, stage > 0, recompute
+        self._input_specs, self._output_specs = ([cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives))
         self._trace()
 
     def forward(self, inputs: Sequence[Any], weights: Sequence[Any]) -> tuple[list[Any], Any, list[Any]]:
@@ -86,7 +86,7 @@ class CompiledStage:
         """The forward and the backward pass in one graph."""
         inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
-            outputs, losses = call_with_weights(self._model, inputs, weights)
+            outputs, losses = self._call(inputs, weights)
             loss = tf.add_n([tf.cast(each, tf.float32) for each in losses] or [tf.zeros([])])
             notes["operations"] = len(tf.compat.v1.get_default_graph().get_operations())
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
@@ -97,8 +97,20 @@ class CompiledStage:
             made[: len(inputs)] = [_or_zero(each, to) for each, to in zip(made, inputs, strict=False)]
         else:
             made[:0] = [None] * len(inputs)
+        for place, variable in enumerate(self.variables, len(inputs)):
+            if not variable.trainable:  # Keras may list it as trainable, but a tape does not watch it
+                made[place] = None
         notes |= {"outputs": outputs, "loss": loss, "made": made}
         return outputs
+
+    def _call(self, inputs: list[tf.Tensor], weights: list[tf.Tensor]) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
+        """The outputs and the losses of the layers; masks are among inputs and outputs as tensors of their own."""
+        part, tensors = self._part, dict(zip(self._part.takes, inputs, strict=True))
+        for tensor, mask in part.masks.used.items():
+            attach_mask(tensors[tensor], tensors[mask])
+        outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.uses], weights)
+        tensors.update(zip(part.makes, outputs, strict=True))
+        return [*outputs, *(mask_of(tensors[i]) for i in part.masks.made.values())], losses
 
     def _check_uses(self, graph: Any) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}

@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from tfdist._keras.models.graph import layer_calls, LayerCall, model_ends
+from tfdist._keras.models.masks import accept_masks
 from tfdist._keras.version import keras
+from tfdist.pipeline.masks import find_masks, StageMasks
 
 
 class Part(NamedTuple):
@@ -20,6 +22,17 @@ class Part(NamedTuple):
     uses: list[int]  # what the model takes
     makes: list[int]  # what it gives to later stages, or as an output of all
     carries: list[int]  # what earlier stages have made for later ones
+    masks: StageMasks
+
+    @property
+    def takes(self) -> list[int]:
+        """What it uses, then the masks of that."""
+        return [*self.uses, *dict.fromkeys(self.masks.used.values())]
+
+    @property
+    def gives(self) -> list[int]:
+        """What it makes, then the masks that it makes."""
+        return [*self.makes, *self.masks.made]
 
 
 class Cut(NamedTuple):
@@ -32,7 +45,7 @@ class Cut(NamedTuple):
 
     def crossing(self, stage: int) -> list[int]:
         """What a stage hands to the next one."""
-        return [*self.parts[stage].carries, *self.parts[stage].makes]
+        return [*self.parts[stage].carries, *self.parts[stage].gives]
 
 
 def cut(model: Any, starts: Sequence[int]) -> Cut:
@@ -52,27 +65,30 @@ def cut(model: Any, starts: Sequence[int]) -> Cut:
     for taken, stage in zip([*(call.inputs for call in calls), outputs], [*stage_of, len(starts)], strict=True):
         for tensor in taken:
             used_in[number[id(tensor)]].add(stage)
-    _check_masks(tensors, made_in, used_in)
     parts = []
     for stage in range(len(starts)):
         later = [place for place, used in enumerate(used_in) if max(used, default=-1) > stage]
         uses = [place for place, used in enumerate(used_in) if stage in used and made_in[place] < stage]
         makes = [place for place in later if made_in[place] == stage]
         carries = [place for place in later if made_in[place] < stage]
-        parts.append(Part(keras.Model([tensors[i] for i in uses], [tensors[i] for i in makes]), uses, makes, carries))
+        part = keras.Model([tensors[i] for i in uses], [tensors[i] for i in makes])
+        accept_masks(part)
+        parts.append(Part(part, uses, makes, carries, StageMasks({}, {})))
     first, last = ([number[id(tensor)] for tensor in ends] for ends in (inputs, outputs))
-    return Cut(parts, first, last, list(map(spec_of, tensors)))
+    return _with_masks(Cut(parts, first, last, list(map(spec_of, tensors))))
 
 
-def _check_masks(tensors: Sequence[Any], made_in: Sequence[int], used_in: Sequence[set[int]]) -> None:
-    """Keras keeps a mask beside its tensor, and only as long as it calls the layers itself."""
-    for tensor, made, used in zip(tensors, made_in, used_in, strict=True):
-        if used - {made} and getattr(tensor, "_keras_mask", None) is not None:
-            raise ValueError(
-                "A mask does not go from stage to stage, nor to the loss: padding would be trained on. Leave out mask_zero and "
-                "Masking, or give `balance` as a list that keeps the layers that need the mask with the one that makes it. "
-                f"Received: a mask of the tensor {tensor.name!r}."
-            )
+def _with_masks(found: Cut) -> Cut:
+    """The same cut, with masks among the tensors that stages hand on."""
+    masks, specs = find_masks(
+        [(part.model, part.uses, part.makes) for part in found.parts], found.inputs, found.outputs, found.specs
+    )
+    parts = []
+    for stage, part in enumerate(found.parts):
+        needed = {mask for later in masks[stage + 1 :] for mask in later.used.values()}
+        carried = [mask for earlier in masks[:stage] for mask in earlier.made if mask in needed]
+        parts.append(part._replace(carries=[*part.carries, *carried], masks=masks[stage]))
+    return found._replace(parts=parts, specs=[*found.specs, *specs])
 
 
 def spec_of(tensor: Any) -> tf.TensorSpec:
@@ -87,6 +103,11 @@ def _check(calls: Sequence[LayerCall], stage_of: Sequence[int]) -> None:
             raise ValueError(
                 "A layer that is called twice must be in one stage, since its weights are on one device. Received: "
                 f"{call.layer.name!r} in the stages {stages[id(call.layer)]} and {stage}; give `balance` as a list."
+            )
+        if type(call.layer).__name__ == "AddLoss":  # of Keras 2; it leads to no output, so no stage would run it
+            raise ValueError(
+                "A pipeline counts the losses that layers add, but not a tensor that was given to `model.add_loss`: call "
+                f"`self.add_loss` in a layer. Received: {call.layer.name!r}."
             )
         if getattr(call.layer, "stateful", False) and hasattr(call.layer, "reset_states"):
             raise ValueError(

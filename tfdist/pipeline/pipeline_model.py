@@ -11,8 +11,8 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._extended.stage_owners import stage_owners
-from tfdist._keras.layers.finishing import finish_layers
-from tfdist._keras.models.graph import copy_on_devices, inputs_of, layer_calls, output_names, outputs_like
+from tfdist._keras.models.copying import copy_on_devices, copy_weights
+from tfdist._keras.models.graph import inputs_of, layer_calls, output_names, outputs_like
 from tfdist._keras.models.pipelines import build_metrics
 from tfdist._keras.optimizers.applying import build
 from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
@@ -183,8 +183,7 @@ class PipelineModel(keras.Model):
 
     def unpipelined(self) -> Any:
         """The model that this one was made of, with the weights of now."""
-        self._hidden.plain.set_weights(self.model.get_weights())
-        finish_layers(self._hidden.plain)
+        copy_weights(self.model, self._hidden.plain)
         return self._hidden.plain
 
     def get_config(self) -> dict[str, Any]:

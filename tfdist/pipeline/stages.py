@@ -38,9 +38,8 @@ class Stages:
         self._owners: StageOwners | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
         self.line: Any = None if self._owners is None else Line(self._owners, self._cut, self.own)
-        models = {k: self._cut.parts[k].model for k in self.own}
-        self.variables = {k: list(part.trainable_variables) for k, part in models.items()}
-        self._compiled = {k: CompiledStage(part, model._hidden.devices[k], k > 0, model.recompute) for k, part in models.items()}
+        self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
+        self._compiled = {k: CompiledStage(self._cut, k, model._hidden.devices[k], model.recompute) for k in self.own}
         self._like: Any = None
 
     def __len__(self) -> int:
@@ -77,8 +76,8 @@ class Stages:
     def forward(self, k: int, minibatch: dict[str, Any], weights: Sequence[Any]) -> tuple[dict[str, Any], list[Any]]:
         """The minibatch after stage k, and what its backward pass will need."""
         part, tensors = self._cut.parts[k], minibatch["tensors"]
-        outputs, loss, kept = self._compiled[k].forward([tensors[i] for i in part.uses], weights)
-        later = {i: tensors[i] for i in part.carries} | dict(zip(part.makes, outputs, strict=True))
+        outputs, loss, kept = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
+        later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))
         return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, kept
 
     def turn(self, minibatch: dict[str, Any]) -> dict[str, Any]:
@@ -118,9 +117,9 @@ class Stages:
     ) -> tuple[dict[str, Any], list[Any]]:
         """What goes back from stage k, and the gradients of its variables, for `apply`."""
         part, made = self._cut.parts[k], back["tensors"]
-        inputs, gradients = self._compiled[k].backward([made[i] for i in part.makes if i in made], kept, weights, back["share"])
+        inputs, gradients = self._compiled[k].backward([made[i] for i in part.gives if i in made], kept, weights, back["share"])
         earlier = {i: made[i] for i in part.carries if i in made}  # an input may need none
-        for i, gradient in zip(part.uses, inputs, strict=True):
+        for i, gradient in zip(part.takes, inputs, strict=True):
             if gradient is not None:
                 earlier[i] = earlier[i] + gradient if i in earlier else gradient
         with self.device(k):

@@ -1,13 +1,9 @@
 """The layers of a model as a graph."""
 
-import functools
-from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tfdist._keras.layers.finishing import finish_layers
-from tfdist._keras.variables import variable_path
 from tfdist._keras.version import keras, KERAS_3
 
 
@@ -60,45 +56,6 @@ def outputs_like(model: Any, outputs: list[Any]) -> Any:
     """Outputs, in the order of `model_ends`, in the structure that a model's call gives."""
     functional = _functional(model)
     return tf.nest.pack_sequence_as(functional._outputs_struct if KERAS_3 else functional._nested_outputs, outputs)
-
-
-def copy_on_devices(model: Any, devices: Mapping[str, str], placing_on: Callable[[str], Any]) -> Any:
-    """The same model with layers of its own, whose variables are made on devices, given by the layer's name."""
-    _check_sharing(model)
-
-    def copy(layer: Any) -> Any:
-        device = devices.get(layer.name)
-        if device is None or not isinstance(layer, keras.layers.Layer):
-            return layer.__class__.from_config(layer.get_config())
-        with placing_on(device):
-            made = layer.__class__.from_config(layer.get_config())
-        build = made.build
-
-        @functools.wraps(build)  # Keras 3 looks at its arguments
-        def build_there(*args: Any, **kwargs: Any) -> Any:
-            with placing_on(device):
-                return build(*args, **kwargs)
-
-        object.__setattr__(made, "build", build_there)
-        return made
-
-    copied = keras.models.clone_model(model, clone_function=copy)
-    copied.set_weights(model.get_weights())
-    finish_layers(copied)
-    return copied
-
-
-def _check_sharing(model: Any) -> None:
-    owners: dict[int, Any] = {}
-    for layer in {id(call.layer): call.layer for call in layer_calls(model)}.values():
-        for variable in getattr(layer, "trainable_variables", ()):
-            owner = owners.setdefault(id(variable), layer)
-            if owner is not layer:
-                raise ValueError(
-                    "Two layers of a pipeline cannot share weights, since each is on its stage's device. Put both into one layer, "
-                    "or call one layer twice and give `balance` as a list that keeps both calls in one stage. Received: "
-                    f"{layer.name!r} with {variable_path(variable)} of {owner.name!r}."
-                )
 
 
 def _functional(model: Any) -> Any:

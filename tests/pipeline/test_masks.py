@@ -1,0 +1,87 @@
+"""Padding masks go from stage to stage."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.harness import Layout, on_ranks
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.references import once
+from tests.training import dense
+from tfdist import HierarchicalStrategy
+from tfdist.pipeline import PipelineModel
+
+L = keras.layers
+
+
+class Tokens(L.Layer):
+    """Has a mask only when it is called with real tensors, as KerasHub's embeddings do."""
+
+    def __init__(self, **kwargs):
+        super().__init__(**kwargs)
+        self.embedding = L.Embedding(9, 4, keras.initializers.RandomNormal(0, 1, seed=1), mask_zero=True)
+
+    def build(self, shape):
+        self.embedding.build(shape)
+
+    def call(self, tokens):
+        return self.embedding(tokens)
+
+    def compute_output_shape(self, shape):
+        return (*shape, 4)
+
+
+class Centered(L.Layer):
+    """Reads the mask from its input, and has no argument for it."""
+
+    def __init__(self, **kwargs):
+        super().__init__(**kwargs)
+        self.supports_masking = True
+
+    def call(self, x):
+        mask = getattr(x, "_keras_mask", None)
+        weights = tf.ones_like(x) if mask is None else tf.cast(mask, x.dtype)[..., None]
+        return x - tf.reduce_sum(x * weights, 1, keepdims=True) / 5
+
+
+def classifier():
+    """The embeddings' mask is needed in the next stage, and with the skip connection in the one after it."""
+    tokens = keras.Input((None,), dtype="int32")
+    embedded = Tokens()(tokens)
+    x = L.Add()([dense(4, 2, activation="tanh")(Centered()(embedded)), embedded])
+    return keras.Model(tokens, dense(1, 3)(L.GlobalAveragePooling1D()(x)))
+
+
+def padded():
+    rng = np.random.default_rng(0)
+    tokens = rng.integers(1, 9, (16, 5)) * (np.arange(5) < rng.integers(1, 5, (16, 1)))
+    return tokens.astype("int32"), rng.normal(size=(16, 1)).astype("float32")
+
+
+def trained(model):
+    history = fit(compiled(model), padded(), batch_size=8)
+    return [history["loss"], model.predict(padded()[0], verbose=0), *getattr(model, "model", model).get_weights()]
+
+
+def expected():
+    return once("masked classifier", lambda: trained(classifier()))
+
+
+def test_masks_cross_stages():
+    assert_close(trained(PipelineModel(classifier(), ["CPU:0"] * 3, "gpipe", 2, [1, 2, 3], recompute=True)), expected())
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_masks_cross_ranks():
+    plain = expected()
+    with HierarchicalStrategy(pipelined=2).scope():
+        found = trained(PipelineModel(classifier(), schedule="1f1b", microbatches=2, balance=[1, 5]))
+    assert_close(found, plain)
+
+
+@pytest.mark.parametrize("embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"])
+def test_a_mask_that_reaches_the_loss_is_refused(embedding):
+    tagger = keras.Sequential([keras.Input((5,), dtype="int32"), embedding(), dense(1, 1)])
+    with pytest.raises(ValueError, match="padding would be trained on"):
+        PipelineModel(tagger, ["CPU:0"] * 2, balance=[1, 1])
