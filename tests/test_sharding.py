@@ -6,6 +6,7 @@ import shutil
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled, Stop
 from tests.collectives.sums.test_sums import place_ranks
@@ -59,6 +60,42 @@ def test_weights_are_those_of_one_process():
         with strategy.scope():
             found = train(optimizer, [slots])
         assert slots.share <= 1.25 / strategy.size, optimizer
+        for mine, theirs in zip(found, expected, strict=True):
+            np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+
+
+class Positions(keras.layers.Layer):
+    """TensorFlow cannot infer the shape of its gradient."""
+
+    def build(self, shape):
+        self.table = self.add_weight(shape=(6, 4), initializer="ones", name="table")
+
+    def call(self, x):
+        @tf.custom_gradient
+        def read(table):
+            return tf.identity(table), lambda gradient: tf.raw_ops.PlaceholderWithDefault(input=gradient, shape=None)
+
+        return x * read(tf.convert_to_tensor(self.table))
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def train_positions(optimizer):
+    keras.utils.set_random_seed(1)
+    x = np.random.default_rng(0).normal(size=(8, 6, 4)).astype("float32")
+    model = keras.Sequential([keras.Input((6, 4)), Positions(), keras.layers.Dense(4)])
+    model.compile(OPTIMIZERS[optimizer](), "mse")
+    model.fit(x, -x, batch_size=4, shuffle=False, verbose=0)
+    return model.get_weights()
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_gradients_of_unknown_shape():
+    for optimizer in ("Adam", "LARS"):  # the table is cut into rows for the first, and has one owner for the second
+        expected = once(f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer))
+        with HierarchicalStrategy(shard_optimizer=True).scope():
+            found = train_positions(optimizer)
         for mine, theirs in zip(found, expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 

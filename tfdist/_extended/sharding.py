@@ -8,6 +8,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import cross_device_ops, distribute_utils
 
 from tfdist._extended.all_ranks import AllRanks
+from tfdist._extended.sums.shapes import set_gradient_shapes
 from tfdist._keras.optimizers.kinds import is_elementwise
 from tfdist._keras.optimizers.nested import nested
 from tfdist._keras.optimizers.sharded import shard
@@ -72,6 +73,7 @@ class Sharding:
 
     def sum_to_owners(self, pairs: Sequence[Any]) -> list[Any]:
         """Sums gradients; None for those of variables that other ranks update."""
+        set_gradient_shapes(pairs)
         values, places, own = list[Any](), list[int](), list[int]()
         for (gradient, to), owner in zip(pairs, self.owners([to for _, to in pairs]), strict=True):
             pieces, of_pieces = [gradient], [owner]
