@@ -101,11 +101,12 @@ def once_more(strategy):
 
 def divided_by_the_script(strategy):
     data = tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)
-    steps = {} if KERAS_3 else {"steps_per_epoch": 7}  # which Keras 2 asks for, whatever the strategy
-    model = compiled(strategy)
-    for _ in range(2):
-        model.fit(strategy.experimental_distribute_dataset(data), shuffle=False, verbose=0, **steps)
-    return model.get_weights()
+    model, distributed = compiled(strategy), strategy.experimental_distribute_dataset(data)
+    history = model.fit(distributed, epochs=2, validation_data=distributed, shuffle=False, verbose=0).history
+    if not KERAS_3:  # it starts the data again also if told its length, and finds a length that is not known
+        model.fit(distributed, epochs=2, steps_per_epoch=7, verbose=0)
+        model.fit(strategy.experimental_distribute_dataset(data.filter(lambda x, y: True)), epochs=2, verbose=0)
+    return history, model.get_weights()
 
 
 def zipped_in_other_sizes(strategy):

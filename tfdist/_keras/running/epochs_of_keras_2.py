@@ -5,12 +5,14 @@ from collections.abc import Iterator
 from typing import Any
 
 import tensorflow as tf
-from keras.src.engine import data_adapter
 
 from tfdist._keras.running.between_steps import BetweenSteps
 from tfdist._keras.running.calls import note_epochs
 from tfdist._keras.running.fits import Place
 from tfdist._keras.running.own_rows import with_own_rows
+from tfdist._keras.version import keras_module
+
+data_adapter: Any = keras_module("src.engine.data_adapter")
 
 
 class Epochs(BetweenSteps, data_adapter.DataHandler):
@@ -71,5 +73,30 @@ class Epochs(BetweenSteps, data_adapter.DataHandler):
         return int(getattr(self._dataset, "iterators_made", unknown))
 
 
+class DatasetAdapter(data_adapter.DatasetAdapter):
+    """Treats a dataset that our strategy has distributed as a plain one: an epoch is one pass over it.
+
+    Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and never starts it again.
+    """
+
+    def __init__(self, x: object, *args: object, **kwargs: object) -> None:
+        self._cardinality = int(x.cardinality) if hasattr(x, "iterators_made") else None  # type: ignore[attr-defined]
+        super().__init__(x, *args, **kwargs)
+
+    def get_size(self) -> int | None:
+        return self._cardinality if self._cardinality is not None and self._cardinality >= 0 else None
+
+    def should_recreate_iterator(self) -> bool:
+        if self._cardinality is None:
+            return bool(super().should_recreate_iterator())
+        return self._user_steps in (None, self.get_size())
+
+    def _validate_args(self, y: object, sample_weights: object, steps: int | None, *args: object) -> None:
+        may_end = self._cardinality not in (None, int(tf.data.INFINITE_CARDINALITY))
+        super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)  # it only checks that there is a number
+
+
 def use_own_epochs() -> None:
     data_adapter.DataHandler = Epochs
+    adapters = data_adapter.ALL_ADAPTER_CLS
+    adapters[adapters.index(data_adapter.DatasetAdapter)] = DatasetAdapter
