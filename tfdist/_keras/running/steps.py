@@ -1,9 +1,8 @@
 """Steps of Keras 3 that are done again when a rank was lost in them."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
-
-import tensorflow as tf
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from tfdist._keras.optimizers.kinds import wants_local
 from tfdist._keras.optimizers.nested import nested
@@ -42,10 +41,16 @@ class RepeatedStep:
         self._traced = elasticity.traced
 
     def __call__(self, given: Any) -> Any:
-        batch = given if isinstance(given, list | tuple) else _Held(given)
+        # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to a `tf.function`.
+        batches = given if isinstance(given, list | tuple) else list(itertools.islice(given, 1))
         call = current_call()
         trains = self._kind == "train" and call is not None and call.method == "fit"
-        return self._elasticity.repeat(lambda: self._now()(batch), self._model, trains=trains)
+        return self._elasticity.repeat(lambda: self._step(batches), self._model, trains=trains)
+
+    def _step(self, batches: Sequence[object]) -> object:
+        if not batches:
+            raise StopIteration
+        return self._now()(batches)
 
     def _now(self) -> Callable[[Any], Any]:
         """Keras's function, made anew where the numbers of ranks are built into its graph."""
@@ -55,26 +60,3 @@ class RepeatedStep:
             self._function = getattr(self._model, f"{self._kind}_function")
             setattr(self._model, f"{self._kind}_function", self)
         return self._function
-
-
-class _Held(tf.distribute.DistributedIterator):
-    """An iterator, of which one batch is read, and is always the next one."""
-
-    def __init__(self, iterator: Any) -> None:
-        own = hasattr(iterator, "get_next_as_optional")
-        self._next = iterator.get_next_as_optional() if own else _Given(next(iterator))
-
-    def get_next_as_optional(self) -> Any:
-        return self._next
-
-
-class _Given(NamedTuple):
-    """A batch as an optional, as Keras asks for it."""
-
-    batch: Any
-
-    def has_value(self) -> bool:
-        return True
-
-    def get_value(self) -> Any:
-        return self.batch
