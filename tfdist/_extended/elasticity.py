@@ -9,7 +9,7 @@ import pickle
 import secrets
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TYPE_CHECKING
 
 import numpy as np
 
@@ -17,10 +17,9 @@ from tfdist._extended.datasets.iterated import begin_as_often, times_begun
 from tfdist._extended.seeds import seeds_now, use_seeds
 from tfdist._extended.variables.state import State, Values
 from tfdist._keras.optimizers.adoption import keep_old_values
-from tfdist._keras.running.admission import Admission, AfterAll
 from tfdist._keras.running.calls import is_running
 from tfdist._keras.variables import training_variables_of
-from tfdist._keras.version import KERAS_3, VERSION
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.agreement import Agreement, RankMismatchError
 from tfdist.collectives.sums.choice_of_sum import Planner
 from tfdist.communicators.communicator import Communicator
@@ -31,6 +30,9 @@ from tfdist.ranks.world import World
 from tfdist.settings import differences
 from tfdist.sync import LocalSGD
 from tfdist.topology import Topology
+
+if TYPE_CHECKING:
+    from tfdist._keras.running.admission import Admission
 
 _log = logging.getLogger(__name__)
 
@@ -138,6 +140,8 @@ class Elasticity:
 
     def follow_fit(self, callbacks: list[Any], take_over: Callable[[Control], None]) -> list[Any]:
         """The callbacks of the `fit` that begins, with two by which guests join it; `take_over` is called when ranks are others."""
+        from tfdist._keras.running.admission import Admission, AfterAll  # they subclass Keras: see `_keras/version.py`
+
         self._place, self._take_over = Admission(self), take_over
         return [self._place, *callbacks, AfterAll(self._place)]
 
@@ -281,7 +285,7 @@ def min_ranks() -> int | None:
 def check_elastic(*, compression: Any, algorithm: str, pipelined: int, sync: Any) -> None:
     """Refuses what cannot go on without one of the ranks."""
     if not KERAS_3:
-        raise ValueError(f"Elastic training needs Keras 3, whose steps can be done again. Received: Keras {VERSION}.")
+        raise ValueError(f"Elastic training needs Keras 3, whose steps can be done again. Received: Keras {keras.__version__}.")
     takes_sync = sync is None or (isinstance(sync, LocalSGD) and (sync.start_step, sync.scope, sync.fragments) == (0, "ranks", 1))
     refused = {
         "compression": compression if compression != "none" else None,
