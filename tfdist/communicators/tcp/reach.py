@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from tfdist.communicators.tcp.ports import split_address
 
-_CALLS, _PAUSE_S, _PATIENCE_S = 2, 0.02, 1.0
+_CALLS, _PAUSE_S, _PATIENCE_S = 3, 0.02, 1.0
 
 
 class LeftOutError(RuntimeError):
@@ -40,6 +40,8 @@ def has_ended(address: str) -> bool:
             socket.create_connection(split_address(address), _PATIENCE_S).close()
         except ConnectionRefusedError:
             return True
+        except ConnectionResetError:
+            pass  # the listener closed during the handshake, so the next attempt is refused
         except OSError:
             return False
         time.sleep(_PAUSE_S)  # who ends closes its connections before it listens no more
