@@ -4,12 +4,14 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from tfdist._deprecated import accepts_old_arguments
 from tfdist._keras.optimizers.nested import innermost, nested
 from tfdist._keras.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.steering import Steering
 
 
+@accepts_old_arguments
 class OptimizerHandover(Steering):
     """Hands training over from one optimizer to another: `tfdist.optimizers.RMSpropToSGD`, or any two in a `Blend`.
 

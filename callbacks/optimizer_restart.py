@@ -4,6 +4,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+from tfdist._deprecated import accepts_old_arguments
 from tfdist._keras.optimizers.slots import check_forgetting, forget
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.plateau import Plateau
@@ -12,6 +13,7 @@ from tfdist.callbacks._parts.steering import Steering
 _log = logging.getLogger(__name__)
 
 
+@accepts_old_arguments
 class OptimizerRestart(Steering):
     """Sets what an optimizer remembers of past gradients to what it was at first, at the beginning of some epochs.
 

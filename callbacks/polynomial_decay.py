@@ -1,9 +1,11 @@
 """A learning rate that falls along a power."""
 
+from tfdist._deprecated import accepts_old_arguments
 from tfdist.arguments import check_number
 from tfdist.callbacks.rate_factor import RateFactor
 
 
+@accepts_old_arguments
 class PolynomialDecay(RateFactor):
     """Lets the rate fall to a part of it along a power, as recipes for LARS do.
 

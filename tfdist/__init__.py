@@ -5,6 +5,9 @@ from __future__ import annotations
 import importlib
 from typing import Any, TYPE_CHECKING
 
+from tfdist._deprecated import install_moved_modules
+from tfdist._registration import register_lazily
+
 if TYPE_CHECKING:
     from tfdist import callbacks as callbacks  # type: ignore[attr-defined]
     from tfdist import compression as compression
@@ -41,3 +44,6 @@ else:
 
 
 __version__ = "1.0.0"
+
+install_moved_modules()
+register_lazily()

@@ -8,11 +8,18 @@ from typing import Annotated, Any
 
 import typer
 
+from tfdist._deprecated import warn_of_fusion_bytes
 from tfdist.cli import answers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network
 from tfdist.plans.advice import Job
-from tfdist.plans.buckets import plan_gradients
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
+
+
+def _deprecated_fusion_bytes(context: typer.Context, value: int) -> int:
+    if getattr(context.get_parameter_source("fusion_bytes"), "name", None) == "COMMANDLINE":
+        warn_of_fusion_bytes()
+    return value
 
 
 def plan(
@@ -40,6 +47,7 @@ def plan(
     batch_size: Annotated[int, typer.Option(min=1, help="The global batch, for --pipeline.")] = 256,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, in seconds.")] = False,
     plot: Annotated[pathlib.Path | None, typer.Option(help="Where to draw the predictions (needs matplotlib).")] = None,
+    fusion_bytes: Annotated[int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)] = DEFAULT_FUSION_BYTES,
 ) -> None:
     """Predict the time of each all-reduce algorithm for a model's gradients, for 2 to 4,096 devices.
 
@@ -68,7 +76,7 @@ def plan(
     if save_network is not None:
         write_network(found, save_network)
     sizes_bytes = gradient_bytes(shapes)
-    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes))
+    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
     bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
     if not pipeline or sync or plot:  # for thousands of ranks it takes half a minute
         sums_s = answers.sum_times(bucket_bytes, found.network, devices_per_host, max_devices)

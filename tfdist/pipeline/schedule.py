@@ -3,7 +3,12 @@
 import collections
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TYPE_CHECKING
+
+from tfdist._deprecated import module_getattr
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+    __getattr__ = module_getattr(__name__)
 
 FORWARD, BACKWARD = "F", "B"
 

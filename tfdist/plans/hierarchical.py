@@ -1,7 +1,7 @@
 """Hierarchical plans: inside the hosts first, then across, since the wire between hosts is the slow part."""
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
@@ -9,7 +9,7 @@ from tfdist.plans.plan import in_each, in_turn, Plan, shard_bounds, side_by_side
 from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
-def hierarchical(hosts: Sequence[Sequence[int]], length: int) -> Plan:
+def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
     """Sums an array over all ranks: reduce-scatter in each host, all-reduce of each shard across hosts, all-gather in each host.
 
     ```
@@ -31,6 +31,7 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     Args:
         hosts: The ranks of each host; all hosts have the same number.
         length: The elements of the array.
+        across: Makes the all-reduce between hosts, of their number and a length. Defaults to `ring`.
 
     Raises:
         ValueError: If hosts have different numbers of ranks; `hierarchical_master` takes any.
@@ -50,14 +51,14 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int) -> Plan:
             f"others. Received: ranks a host={[len(ranks) for ranks in hosts]}."
         )
     shards = itertools.pairwise(shard_bounds(length, per_host).tolist())
-    across = [
-        ring(len(hosts), end - start).placed(ranks, start, per_host * len(hosts), length)
+    between = [
+        across(len(hosts), end - start).placed(ranks, start, per_host * len(hosts), length)
         for ranks, (start, end) in zip(zip(*hosts, strict=True), shards, strict=True)
     ]
-    return in_turn(in_each(ring_reduce_scatter, hosts, length), side_by_side(*across), in_each(ring_all_gather, hosts, length))
+    return in_turn(in_each(ring_reduce_scatter, hosts, length), side_by_side(*between), in_each(ring_all_gather, hosts, length))
 
 
-def hierarchical_master(hosts: Sequence[Sequence[int]], length: int) -> Plan:
+def hierarchical_master(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
     """Sums an array over all ranks: to a master in each host, all-reduce among masters, and back.
 
     ```
@@ -80,6 +81,7 @@ def hierarchical_master(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     Args:
         hosts: The ranks of each host; the first of each is its master. Hosts may have different numbers.
         length: The elements of the array.
+        across: Makes the all-reduce among the masters, of their number and a length. Defaults to `ring`.
 
     Example:
         >>> len(hierarchical_master([[0, 1], [2, 3]], 8).rounds())
@@ -88,7 +90,7 @@ def hierarchical_master(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     Reference:
         Jia et al. 2018, arXiv 1807.11205, section 3.3: p = 1024, k = 16 takes 186 rounds where a ring takes 2046.
     """
-    masters = ring(len(hosts), length).placed([ranks[0] for ranks in hosts], 0, sum(map(len, hosts)), length)
+    masters = across(len(hosts), length).placed([ranks[0] for ranks in hosts], 0, sum(map(len, hosts)), length)
     return in_turn(in_each(_to_master, hosts, length), masters, in_each(_from_master, hosts, length))
 
 

@@ -1,0 +1,65 @@
+"""Lets Keras load a saved model that uses our classes after a bare `import tfdist`, which imports neither TensorFlow nor Keras.
+
+Keras finds a class only in its registry of custom objects, and ours register when their module is imported. So the registry gets a
+placeholder for each, at once if Keras is imported already and otherwise as soon as it is. The real class replaces its placeholder.
+"""
+
+import importlib
+import importlib.abc
+import importlib.machinery
+import sys
+import types
+from collections.abc import Sequence
+
+SERIALIZABLE = {
+    **dict.fromkeys(("Blend", "DGC", "GlobalClip", "GradientAccumulation", "KFAC", "LARS", "RMSpropToSGD"), "tfdist.optimizers"),
+    "LossScaleOptimizer": "tfdist.mixed_precision",
+    "PipelineModel": "tfdist.pipeline",
+}
+_REGISTRIES = ("keras.src.saving.object_registration", "tf_keras.src.saving.object_registration")
+
+
+def register_lazily() -> None:
+    """Puts the placeholders into the registry of each Keras, now or when it is imported."""
+    for name in _REGISTRIES:
+        if name in sys.modules:
+            _add_placeholders(sys.modules[name])
+    sys.meta_path.insert(0, _RegistryFinder())
+
+
+class _Placeholder:
+    """Stands for the class of its own name, and imports it when Keras makes an instance."""
+
+    @classmethod
+    def from_config(cls, config: dict[str, object]) -> object:
+        return getattr(importlib.import_module(SERIALIZABLE[cls.__name__]), cls.__name__).from_config(config)
+
+
+def _add_placeholders(registry: types.ModuleType) -> None:
+    for name in SERIALIZABLE:
+        registry.get_custom_objects().setdefault(f"tfdist>{name}", type(name, (_Placeholder,), {}))
+
+
+class _RegistryFinder(importlib.abc.MetaPathFinder):
+    """Python has no hook for "after this import", so the registry's module gets a loader that adds that step."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        if fullname not in _REGISTRIES:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (each.find_spec(fullname, path, target) for each in later if hasattr(each, "find_spec"))), None)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _RegistryLoader(spec, spec.loader)
+        return spec
+
+
+class _RegistryLoader(importlib.abc.Loader):
+    def __init__(self, spec: importlib.machinery.ModuleSpec, loader: importlib.abc.Loader) -> None:
+        self._spec, self._loader = spec, loader
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader  # tracebacks and `inspect` ask the loader for the source
+        self._loader.exec_module(module)
+        _add_placeholders(module)
