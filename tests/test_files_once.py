@@ -52,9 +52,15 @@ def test_files_are_written_once():
         return [keras.callbacks.BackupAndRestore("backup")] if strategy.is_chief or not KERAS_3 else []
 
     mine = [EachRank(f"log-{strategy.rank}.csv"), keras.callbacks.ModelCheckpoint(f"model-{strategy.rank}.keras")]
+    mine += [keras.callbacks.CSVLogger(f"own-{strategy.rank}.csv"), keras.callbacks.TensorBoard(f"board-{strategy.rank}")]
+    mine += [keras.callbacks.CSVLogger("common.csv", append=True)]
+    mine += [keras.callbacks.CSVLogger("last.csv")] if strategy.rank == 1 else []
     with pytest.raises(InterruptedError):
         fit([Crash(), *mine, *backup()])
     assert pathlib.Path(f"log-{strategy.rank}.csv").exists()
+    for name in (f"own-{strategy.rank}.csv", "last.csv" if strategy.rank == 1 else "common.csv"):
+        assert [line.partition(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == ["epoch", "0", "1"]
+    assert len(list(pathlib.Path(f"board-{strategy.rank}", "train").glob("*.v2"))) == 1
     if KERAS_3:  # Keras 2 lets rank 0 save alone, whatever the path
         assert pathlib.Path(f"model-{strategy.rank}.keras").exists()
 

@@ -50,6 +50,8 @@ def test_the_next_rank_writes_what_the_first_did():
     files = [
         keras.callbacks.ModelCheckpoint("{epoch}.keras"),
         keras.callbacks.CSVLogger("log.csv"),
+        keras.callbacks.CSVLogger(f"own-{strategy.rank}.csv"),
+        keras.callbacks.CSVLogger("first.csv" if strategy.rank == 0 else "others.csv"),
         keras.callbacks.BackupAndRestore("backup", delete_checkpoint=False),
         TrainingReport("report"),
     ]
@@ -57,7 +59,8 @@ def test_the_next_rank_writes_what_the_first_did():
     note = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: weights.update({epoch + 1: model.get_weights()}))
     model.fit(x, y, batch_size=16, epochs=4, callbacks=[Death(strategy.rank), note, *files])
     assert strategy.is_chief
-    assert [line.split(",")[0] for line in pathlib.Path("log.csv").read_text().splitlines()] == ["epoch", "0", "1", "2", "3"]
+    for name in ("log.csv", "own-2.csv", "others.csv"):
+        assert [line.split(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == ["epoch", "0", "1", "2", "3"]
     for epoch, expected in weights.items():
         for mine, theirs in zip(keras.models.load_model(f"{epoch}.keras").get_weights(), expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-6)

@@ -1,15 +1,13 @@
 """Keras's callbacks that write files, on several ranks."""
 
 import contextlib
-import os
-import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.running.succession import SavedElsewhere, Succession
+from tfdist._keras.running.succession import hash_paths, LOGGERS, SavedElsewhere, Succession
 from tfdist._keras.version import keras, KERAS_3
 from tfdist.ranks.ranks import ranks_of
 
@@ -21,7 +19,7 @@ def files_once(call: Any) -> Iterator[None]:
     """Lets Keras's own callbacks write each file of a `fit` once.
 
     ```
-    CSVLogger, TensorBoard    rank 0
+    CSVLogger, TensorBoard    the lowest rank that has its path: rank 0 if all have the same, each rank if it has its own
     ModelCheckpoint           the first rank of each host, since a script may read the file afterwards: all wait until it is there
     BackupAndRestore          rank 0, which gives the others what it has read
     TrainingReport            rank 0; each learns by `is_on_all_ranks` whether the others can be asked for their numbers
@@ -37,12 +35,14 @@ def files_once(call: Any) -> Iterator[None]:
     given = [each for each in tf.nest.flatten(given) if each is not None]
     checkpoints = [each for each in given if type(each) is _CHECKPOINT]
     succession = Succession(
-        call.model.distribute_strategy.extended.elasticity, ranks, _number([str(each.filepath) for each in checkpoints])
+        call.model.distribute_strategy.extended.elasticity, ranks, hash_paths([str(each.filepath) for each in checkpoints])
     )
     callbacks = succession.divide(given, call)
     backups = [each for each in callbacks if type(each) is _BACKUP]
     reports = [each for each in callbacks if hasattr(each, "is_on_all_ranks")]
-    table = ranks.gather_rows(np.array([succession.checkpoints, len(backups), len(reports)]))
+    loggers = [each for each in callbacks if type(each) in LOGGERS]
+    table = ranks.gather_rows(np.array([succession.checkpoints, len(backups), len(reports), len(loggers)]))
+    callbacks = succession.assign_loggers(callbacks, int(table[:, 3].max()))
     for report in reports:
         report.is_on_all_ranks = bool((table[:, 2] == len(reports)).all())
     call.arguments["callbacks"] = _with_backup(callbacks, backups, table[:, 1], ranks) if table[:, 1].any() else callbacks
@@ -66,12 +66,6 @@ def _with_backup(callbacks: list[Any], backups: list[Any], counts: np.ndarray, r
             f"Received: none on rank {', '.join(str(rank) for rank, count in enumerate(counts) if not count)}."
         )
     return [*callbacks, GoOnAsRank0()]
-
-
-def _number(paths: Sequence[str]) -> int:
-    """One for each set of files, wherever a rank's working directory is; -1 for none."""
-    places = [path if "://" in path else os.path.abspath(path) for path in paths]
-    return zlib.crc32("\n".join(places).encode()) if places else -1
 
 
 @contextlib.contextmanager

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import os
 import pathlib
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,8 +14,17 @@ import numpy as np
 from tfdist._keras.saving import whole_slots
 from tfdist._keras.version import keras
 
-_LOGGERS = (keras.callbacks.CSVLogger, keras.callbacks.TensorBoard)
-_OF_RANK_0 = (*_LOGGERS, keras.callbacks.BackupAndRestore)
+LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}  # with the attribute of the path
+
+
+def hash_paths(paths: Sequence[str]) -> int:
+    """One number for each set of files, wherever a rank's working directory is; -1 for none."""
+    places = [path if "://" in path else os.path.abspath(path) for path in paths]
+    return zlib.crc32("\n".join(places).encode()) if places else -1
+
+
+def _hash_log(logger: keras.callbacks.Callback) -> int:
+    return hash_paths([str(getattr(logger, LOGGERS[type(logger)]))])
 
 
 class Succession:
@@ -32,15 +43,38 @@ class Succession:
         self._elasticity, self._ranks, self.checkpoints = elasticity, ranks, checkpoints
         self.is_written: list[bool] = []
         self._heirs: list[Any] = []
+        self._logs: list[int] = []
+        self._standby_loggers: list[tuple[int, _Heir]] = []
 
     def divide(self, callbacks: list[Any], call: Any) -> list[Any]:
-        """The callbacks of this rank: what writes a log is on rank 0, and its heirs."""
+        """The callbacks of this rank: in an elastic job, the backup and the progress bar are on rank 0, and its heirs."""
         if self._elasticity is None:
-            return [each for each in callbacks if not (self._ranks.rank and type(each) in _LOGGERS)]
+            return callbacks
         if self._ranks.rank:
-            callbacks = [self._heir(each) if type(each) in _OF_RANK_0 else each for each in callbacks]
+            callbacks = [self._heir(each) if type(each) is keras.callbacks.BackupAndRestore else each for each in callbacks]
             callbacks += [self._heir(keras.callbacks.ProgbarLogger(), verbose=1)] if call.is_silenced else []
         return list(self._elasticity.follow_fit(callbacks, self._take_over))
+
+    def assign_loggers(self, callbacks: list[keras.callbacks.Callback], most: int) -> list[keras.callbacks.Callback]:
+        """Leaves each log to the lowest rank that has its path. All ranks must call it; `most` is the most loggers that one has."""
+        self._logs = [_hash_log(each) for each in callbacks if type(each) in LOGGERS]
+        taken = self._logs_of_lower_ranks(self._ranks.gather_rows, self._ranks.rank, most)
+        if self._elasticity is not None and self._elasticity.is_guest:
+            taken = set(self._logs)  # it learns the paths of the others when it joins them
+        assigned = []
+        for each in callbacks:
+            if type(each) not in LOGGERS or _hash_log(each) not in taken:
+                assigned.append(each)
+            elif self._elasticity is not None:
+                assigned.append(_Heir(each, self._finished))
+                self._standby_loggers.append((_hash_log(each), assigned[-1]))
+        return assigned
+
+    def _logs_of_lower_ranks(self, all_gather: Callable[[np.ndarray], np.ndarray], rank: int, most: int) -> set[int]:
+        if not most:
+            return set()
+        padded = np.array(self._logs + [-1] * (most - len(self._logs)), np.int64)
+        return set(all_gather(padded).reshape(-1, most)[:rank].ravel().tolist())
 
     def saved_elsewhere(self, model: Any) -> SavedElsewhere:
         """In the place of a model that another rank of this host saves, or may come to."""
@@ -58,7 +92,11 @@ class Succession:
         self.is_written = [place[1] >= 0 and place in places[:rank] for rank, place in enumerate(places)]
 
     def _take_over(self, control: Any) -> None:
-        self.compare_checkpoints(control.gather_array(np.array([self.checkpoints])).tolist())
+        table = control.gather_array(np.array([[self.checkpoints, len(self._logs)]]))
+        self.compare_checkpoints(table[:, 0].tolist())
+        taken = self._logs_of_lower_ranks(control.gather_array, control.rank, int(table[:, 1].max()))
+        for log, logger in self._standby_loggers:
+            logger.take_over(is_first=log not in taken)
         for heir in self._heirs:
             heir.take_over(is_first=control.rank == 0)
 
