@@ -10,11 +10,8 @@ from typing import Any
 from tfdist._keras.version import KERAS_3, keras_module
 
 _WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
-_WRITERS |= (
-    {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
-    if KERAS_3
-    else {"saving.legacy.hdf5_format": ["save_model_to_hdf5"], "saving.legacy.save": ["save_weights"]}
-)
+_KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
+_KERAS_2_WRITERS = {"saving.legacy.hdf5_format": ["save_model_to_hdf5"], "saving.legacy.save": ["save_weights"]}
 
 
 def save_atomically() -> None:
@@ -23,7 +20,7 @@ def save_atomically() -> None:
     All ranks may then save to one path at once, and a rank that dies while it saves leaves the file before readable. Keras offers
     no hook for this, so the functions that write are wrapped; they do as before for every other model.
     """
-    for name, functions in _WRITERS.items():
+    for name, functions in (_WRITERS | (_KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS)).items():
         module = keras_module(f"src.{name}")
         for function in functions:
             setattr(module, function, _atomic(getattr(module, function)))
