@@ -12,6 +12,7 @@ from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run,
 from tests.collectives.sums.test_sums import place_ranks
 from tests.harness import Layout, on_ranks
 from tests.references import once
+from tests.test_ways_to_train import EMA_FREQUENCY
 from tfdist import HierarchicalStrategy
 from tfdist._keras.optimizers.slots import slots_of
 from tfdist._keras.variables import copies, unwrap
@@ -27,7 +28,7 @@ OPTIMIZERS = {
 }
 if keras.__version__ >= "3":
     OPTIMIZERS["Muon"] = lambda: keras.optimizers.Muon(0.01)
-    OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(0.01, use_ema=True, ema_overwrite_frequency=3)
+    OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(0.01, use_ema=True, ema_overwrite_frequency=EMA_FREQUENCY)
     OPTIMIZERS["average inside"] = lambda: GlobalClip(keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3)
 
 

@@ -4,6 +4,7 @@ import os
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -12,6 +13,7 @@ from tests.references import once
 from tests.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
+EMA_FREQUENCY = None if keras.__version__.startswith("3.15.") else 3  # there it is refused
 ROWS = 52  # of 8 a batch, the last has 4
 X = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32")
 Y = X[:, :1] * 2
@@ -64,7 +66,7 @@ def built_by_a_subclass(strategy):
 
 
 def averaged_weights(strategy):
-    kwargs = {"use_ema": True, "ema_momentum": 0.9, "ema_overwrite_frequency": 3}
+    kwargs = {"use_ema": True, "ema_momentum": 0.9, "ema_overwrite_frequency": EMA_FREQUENCY}
     found = [fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, **kwargs)))]
     if KERAS_3:
         found.append(fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, gradient_accumulation_steps=2, **kwargs))))
@@ -208,6 +210,14 @@ def test_the_loss_of_an_output_is_its_mean_over_rows():
     predicted = model.predict(X[:11], verbose=0)
     for name, values in labels.items():
         np.testing.assert_allclose(found[f"{name}_loss"], np.mean((predicted[name] - values) ** 2), rtol=1e-5)
+
+
+@pytest.mark.skipif(EMA_FREQUENCY is not None, reason="this Keras can overwrite weights within a step")
+@on_ranks(LAYOUTS[0])
+def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
+    model = compiled(tfdist.HierarchicalStrategy(), lambda: keras.optimizers.SGD(0.05, use_ema=True, ema_overwrite_frequency=3))
+    with pytest.raises(ValueError, match="Received: ema_overwrite_frequency=3"):
+        fit(model)
 
 
 @on_ranks(*LAYOUTS)

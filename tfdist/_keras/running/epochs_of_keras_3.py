@@ -7,6 +7,7 @@ from typing import Any
 from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
+from tfdist._keras.running.batch_order import BatchOrder
 from tfdist._keras.running.between_steps import BetweenSteps
 from tfdist._keras.running.calls import current_call, forbids_reading_ahead, note_epochs
 from tfdist._keras.running.fits import Place, running_fit
@@ -23,6 +24,7 @@ class Epochs(BetweenSteps, trainer.TFEpochIterator):
         self.iterator: Any = None  # that of the data, since the first step
         self._first = self._last = 0
         self._begin: Place | None = None
+        self._order = BatchOrder()
         if getattr(self._distributed_dataset, "is_own", False):
             # Keras has counted the steps of the user's dataset, which other ranks have more or less of.
             self.data_adapter._dataset = self._distributed_dataset
@@ -45,24 +47,26 @@ class Epochs(BetweenSteps, trainer.TFEpochIterator):
         """The place before the first step of an epoch; `has_begun`: whether callbacks were told that it begins."""
         del has_begun
         if self._goes_on_reading():
-            return Place(epoch, 0, self.iterators_made() - 1, self._steps_seen)
+            return Place(epoch, 0, self.iterators_made() - 1, self._steps_seen, self._order.current if self._steps_seen else ())
         return Place(epoch, 0, self.iterators_made(), 0)
 
     def place_within(self, epoch: int, step: int) -> Place:
         """The place before a step that is about to begin."""
         read = self._steps_seen - self.steps_per_execution if self._goes_on_reading() else step
-        return Place(epoch, step, self.iterators_made() - 1, read)
+        return Place(epoch, step, self.iterators_made() - 1, read, self._order.current if read else ())
 
     def go_on(self, model: Any, place: Place) -> None:
         """Begins at a place, with a dataset that is shuffled as it was."""
         model._initial_epoch = place.epoch
         self._begin = place if place.step or place.read else None
         if isinstance(self.data_adapter, PyDatasetAdapter):
+            self._order.replay = place.order
             given = running_fit().arguments.get("initial_epoch") or 0
             for _ in range(place.epoch - given):  # Keras shuffles its batches by this number, and users theirs when they are told
                 self.data_adapter.py_dataset.on_epoch_begin()
                 self.data_adapter.py_dataset.on_epoch_end()
-                self.data_adapter._epoch += 1
+                if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
+                    self.data_adapter._epoch += 1
         for _ in range(place.iterators - self.iterators_made(place.iterators)):
             iter(self._distributed_dataset)
 
@@ -75,6 +79,8 @@ class Epochs(BetweenSteps, trainer.TFEpochIterator):
         call = current_call()
         if call is not None:
             repeat_steps(call.model)
+        if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
+            self._order.install()
         for step in self.telling(self._from_place(super()._enumerate_iterator())):
             if self.steps_per_execution == 1 and hasattr(self.iterator, "read_ahead") and not forbids_reading_ahead(call):
                 self.iterator.read_ahead()
@@ -91,6 +97,10 @@ class Epochs(BetweenSteps, trainer.TFEpochIterator):
                 begin = None
             self._first, self._last, self.iterator = step
             yield step
+
+    def _interrupted_warning(self) -> None:
+        if self.steps_per_epoch:  # Keras 3.15 also warns at the regular end of data whose length it did not know
+            super()._interrupted_warning()
 
     def _goes_on_reading(self) -> bool:
         """Whether Keras reads on where an epoch ends, since the user has said how many steps one has."""

@@ -1,5 +1,6 @@
 """What callbacks ask of the `fit` that runs them."""
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import tensorflow as tf
@@ -18,6 +19,7 @@ class Place(NamedTuple):
     step: int  # how many steps of the epoch are over
     iterators: int  # how often the data were begun to be read before; each time a dataset is shuffled anew
     read: int  # how many batches have been read since
+    order: Sequence[int] = ()  # of the batches that are being read, where it cannot be drawn again: see `BatchOrder`
 
 
 class FitData(NamedTuple):
