@@ -4,7 +4,7 @@ PYTHON ?= python3
 TENSORFLOW ?= tensorflow-cpu
 # How many tests run at a time; one of several ranks uses several cores by itself.
 TESTS ?= 2
-# With BRIEF=1, "test" and "test-addons" leave out what a change need not wait for: see tests/conftest.py.
+# With BRIEF=1, "test", "test-oldest" and "test-addons" leave out what a change need not wait for: see tests/conftest.py.
 BRIEF ?=
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
@@ -23,8 +23,8 @@ test: .venv/tested ## Run all tests on the current stack
 test-quick: .venv/tested ## Run what to run after each change: pure tests, and one of several ranks of each family
 	.venv/bin/$(PYTEST) -m "pure or quick"
 
-test-oldest: .venv-oldest/tested ## Run all tests on the oldest versions that the current stack allows
-	.venv-oldest/bin/$(PYTEST) -m "not pure"
+test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested) ## Run all tests on the oldest versions that the current stack allows
+	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),oldest,not pure)"
 
 test-next: .venv-next/tested ## Run tests on the newest TensorFlow and Keras, pre-releases too, and count by file what fails
 	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not pure and not rest"
@@ -83,8 +83,10 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 	./tools/horovod.sh .venv-addons
 	touch $@
 
-.venv-oldest/tested: setup.cfg docker/horovod_wheel.sh tools/environment.sh
+.venv-oldest/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-oldest oldest,test
+
+.venv-oldest/tested: .venv-oldest/ready docker/horovod_wheel.sh
 	./tools/horovod.sh .venv-oldest
 	touch $@
 

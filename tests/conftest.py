@@ -1,7 +1,8 @@
 """Warnings are errors, in every test and on every rank, but for the same few; references are shared by all processes of a run.
 
-Three marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one stack only; "quick" for one
-test of several ranks of each family, which `make test-quick` runs beside the pure ones; and "rest" for what `.ci/run` leaves out.
+Four marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one stack only; "quick" for one
+test of several ranks of each family, which `make test-quick` runs beside the pure ones; "oldest" for one test of each feature,
+which `.ci/run` runs on the oldest versions allowed; and "rest" for what `.ci/run` leaves out.
 """
 
 import importlib.metadata
@@ -37,6 +38,7 @@ PURE = (
     "test_docker.py",
     "test_harness.py",
     "test_messages.py",
+    "test_selections.py",
     "test_settings.py",
     "test_slurm.py",
     "test_topology.py",
@@ -72,6 +74,29 @@ QUICK = (
     "test_training.py::test_data_that_each_rank_has_for_itself[mpi-2x1]",
     "test_training.py::test_ranks_shuffle_alike_without_a_seed_of_the_user[mpi-2x1]",
 )
+# None uses Horovod, which would have to be compiled for one more TensorFlow.
+OLDEST = (
+    "callbacks/test_noise_scale_monitor.py::test_the_batch_follows_it[mpi-2x1]",
+    "callbacks/test_rollback_on_divergence.py::test_all_ranks_go_back[mpi-2x1]",
+    "collectives/sums/test_low_rank_sum.py::test_the_first_steps_are_exact[mpi-2x1]",
+    "elastic/test_files.py::test_the_next_rank_writes_what_the_first_did[tensorflow-3x1]",
+    "optimizers/kfac/test_kfac.py::test_layers_are_dealt_out_if_the_optimizer_is_sharded[mpi-2x1]",
+    "optimizers/test_dgc.py::test_files_hold_what_a_rank_keeps[mpi-2x1]",
+    "optimizers/test_gradient_accumulation.py::test_nothing_is_sent_but_in_the_last_batch[mpi-2x1]",
+    "pipeline/test_copied_state.py::test_frozen_weights_lora_and_changed_attributes",
+    "pipeline/test_masks.py::test_masks_cross_ranks[mpi-2x1]",
+    "sync/test_bounded_staleness.py::test_without_staleness_it_is_a_step_of_all[mpi-2x1]",
+    "sync/test_federated_averaging.py::test_one_batch_each_is_a_step_of_all[mpi-2x1]",
+    "sync/test_rounds.py::test_statistics_are_those_of_all_rows[mpi-2x1]",
+    "test_data_of_other_kinds.py::test_a_pydataset_goes_on_where_it_was[mpi-2x1]",
+    "test_own_data.py::test_each_file_is_read_by_one_rank[mpi-2x1]",
+    "test_own_train_steps.py::test_means_of_numbers_of_any_kind[mpi-2x1]",
+    "test_private_names.py::test_this_version_has_them",
+    "test_sharding.py::test_gradients_of_unknown_shape[mpi-2x1]",  # with LARS
+    "test_sharding.py::test_half_precision[mpi-2x1]",
+    "test_training.py::test_ranks_shuffle_alike_without_a_seed_of_the_user[mpi-2x1]",
+    "test_written_weights.py::test_a_gradient_step_by_hand_is_that_of_one_process[mpi-2x1]",
+)
 # What everything else stands on.
 EVERY_LAYOUT = ("collectives/", "communicators/")
 KERAS_3 = importlib.metadata.version("keras") >= "3"
@@ -106,7 +131,7 @@ def pytest_collection_modifyitems(items):
         item.add_marker("rest")
     for item in items:
         place = item.nodeid.removeprefix("tests/")
-        for name, places in (("pure", PURE), ("quick", QUICK)):
+        for name, places in (("pure", PURE), ("quick", QUICK), ("oldest", OLDEST)):
             if place.startswith(places):
                 item.add_marker(name)
 
@@ -117,6 +142,7 @@ def pytest_configure(config):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "pure: touches neither TensorFlow nor Keras")
     config.addinivalue_line("markers", "quick: one test of several ranks of each family")
+    config.addinivalue_line("markers", "oldest: one test of each feature, for the oldest versions allowed")
     config.addinivalue_line("markers", "rest: a change need not wait for it")
     config.addinivalue_line("filterwarnings", "error")
     for message, category in ALLOWED_WARNINGS:
