@@ -1,7 +1,8 @@
 """Which Keras this is.
 
 Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `choice.py` describes. A module that does either
-when it is imported, as to define a subclass, must therefore be imported inside a function by whatever `tfdist.strategy` imports.
+when it is imported, as to define a subclass, must therefore be imported inside a function by whatever `tfdist.strategy` imports;
+one that names Keras's classes in annotations needs `from __future__ import annotations`.
 """
 
 import importlib
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 else:
     keras = choice.chosen or _LazyKeras()
 KERAS_3 = bool(_LazyIsKeras3()) if choice.chosen else cast(bool, _LazyIsKeras3())
-VERSION = keras.__version__
 
 
 def keras_module(name: str) -> ModuleType:
