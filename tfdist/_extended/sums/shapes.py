@@ -1,10 +1,11 @@
 """Static shapes of gradients."""
 
 from collections.abc import Iterable
+from typing import TypeAlias
 
 import tensorflow as tf
 
-Gradient = tf.Tensor | tf.IndexedSlices | tf.distribute.DistributedValues
+Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | tf.distribute.DistributedValues
 
 
 def set_gradient_shapes(pairs: Iterable[tuple[Gradient, tf.Variable]]) -> None:

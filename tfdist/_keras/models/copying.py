@@ -8,6 +8,7 @@ A layer whose copy still differs is refused.
 import functools
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from typing import TypeAlias
 
 import tensorflow as tf
 
@@ -17,7 +18,7 @@ from tfdist._keras.models.graph import layer_calls
 from tfdist._keras.variables import copies, first_copy, unwrap, variable_path
 from tfdist._keras.version import keras, KERAS_3
 
-Layer = keras.layers.Layer
+Layer: TypeAlias = keras.layers.Layer
 Placement = Callable[[str], AbstractContextManager[object]]
 
 
@@ -31,7 +32,7 @@ def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: 
 
     def from_config(layer: Layer) -> Layer:
         device = devices.get(layer.name)
-        if device is None or not isinstance(layer, Layer):
+        if device is None or not isinstance(layer, keras.layers.Layer):
             return layer.__class__.from_config(layer.get_config())
         with placing_on(device):
             made = layer.__class__.from_config(layer.get_config())
@@ -130,7 +131,8 @@ def _match_attribute(layer: Layer, copy: Layer, name: str, value: object, counte
 def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[Layer, Layer]]:
     """By name; by position if a layer's config leaves its name out."""
     layers, others = (
-        {call.layer.name: call.layer for call in layer_calls(each) if isinstance(call.layer, Layer)} for each in (model, copied)
+        {call.layer.name: call.layer for call in layer_calls(each) if isinstance(call.layer, keras.layers.Layer)}
+        for each in (model, copied)
     )
     if layers.keys() == others.keys():
         return [(layer, others[name]) for name, layer in layers.items()]
