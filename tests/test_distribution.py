@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -17,6 +18,7 @@ from tests.harness import launch_environ
 ROOT = pathlib.Path(__file__).parent.parent
 # What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.
 OF_OTHER_EXTRAS = ("cryptography", "grain", "horovod", "matplotlib", "mpi4py", "prometheus_client", "psutil", "pysyncobj")
+NOT_SOURCE = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.egg-info", "_build")
 PROGRAM = """
 import pathlib, keras, numpy as np, tfdist
 assert pathlib.Path(tfdist.__file__).is_relative_to({site!r}), tfdist.__file__
@@ -34,9 +36,11 @@ model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0, callbacks=[tfdist.callbac
 def built(tmp_path_factory):
     for tool in ("build", "twine"):
         pytest.importorskip(tool, reason="it is in the extra `dev`, which this environment does not have")
-    folder = tmp_path_factory.mktemp("dist")
+    folder, source = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("source")
+    # A build stages its files in the source folder under a fixed name, and each pytest-xdist worker runs this fixture for itself.
+    shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(*NOT_SOURCE), dirs_exist_ok=True)
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONWARNINGS"}
-    words = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(ROOT)]
+    words = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(source)]
     subprocess.run(words, check=True, env=environ, stdout=subprocess.DEVNULL)
     return folder
 
