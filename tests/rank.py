@@ -2,6 +2,7 @@
 
 import gc
 import importlib
+import importlib.metadata
 import json
 import os
 import pathlib
@@ -20,6 +21,9 @@ ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
     (r"\s*TensorFlow Addons .TFA. has ended development", UserWarning),
     (r"non-integer arguments to randrange", DeprecationWarning),  # Keras 2 and Python
 )
+# Keras 3.15 also warns at the regular end of data of unknown length. The supervisor, which sees no packages, finds no Keras.
+if any(found.version.startswith("3.15.") for found in importlib.metadata.distributions(name="keras")):
+    ALLOWED_WARNINGS += ((r"Your input ran out of data", UserWarning),)
 
 
 def this_rank() -> int:
