@@ -139,7 +139,7 @@ class BatchSizeRamp(RateFactor):
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
         self._grown, self._has_ended = state["grown"], False
-        self._first_ranks = state["first_ranks"]
+        self._first_ranks = state.get("first_ranks", self._first_ranks)  # 0.1.0 did not save it
         self._plateau.state = state["plateau"]
 
     def _measure(self, logs: dict[str, Any]) -> None:

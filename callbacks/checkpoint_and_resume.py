@@ -16,11 +16,12 @@ from tfdist._keras.running.fits import fit_callbacks, go_on_as_told, Place, read
 from tfdist._keras.running.settings import script_settings
 from tfdist._keras.state import callback_states
 from tfdist._keras.state.metric_state import metric_state, metrics_now, restore_metrics
-from tfdist._keras.state.training_state import has_clients, is_finite, restore_training, signature, training_state
+from tfdist._keras.state.training_state import has_clients, is_finite, restore_training, signature, training_state, with_dtype
 from tfdist._keras.version import keras, KERAS_3
 from tfdist.arguments import check_number, local_folder
 from tfdist.callbacks._parts import checkpoint_file
 from tfdist.callbacks._parts.checkpoint_file import Checkpoint
+from tfdist.callbacks._parts.compatibility import adapt
 from tfdist.callbacks._parts.steering import Steering
 from tfdist.ranks.notice import notice
 from tfdist.ranks.ranks import ranks_of
@@ -59,7 +60,7 @@ class CheckpointAndResume(Steering):
 
     Raises:
         ValueError: If a number is outside its range, or the folder is a URL; in `fit`, if it holds checkpoints of another model or
-            format, or only damaged ones. Nothing is overwritten then.
+            of a newer tfdist, or only damaged ones. Nothing is overwritten then.
 
     Example:
         >>> import tempfile
@@ -111,8 +112,7 @@ class CheckpointAndResume(Steering):
         running_fit().callbacks.callbacks.append(after_others)
         checkpoint = self._read()
         if checkpoint is not None:
-            self._check(checkpoint)
-            self._go_on_from(checkpoint)
+            self._go_on_from(adapt(checkpoint, self.model, self.directory))
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         self._epoch, self._saved_step = epoch, 0
@@ -175,7 +175,7 @@ class CheckpointAndResume(Steering):
                 "folder. Give each `fit` a folder of its own. Received: %s.", self.directory,
             )  # fmt: skip
         if is_over and "last0" in checkpoint.arrays:
-            self.model.set_weights([checkpoint.arrays[f"last{index}"] for index in range(len(self.model.weights))])
+            self.model.set_weights([with_dtype(checkpoint.arrays[f"last{n}"], each) for n, each in enumerate(self.model.weights)])
         running_fit().epochs.go_on(self.model, place._replace(epoch=epochs) if is_stopped else place)
         for logger in _callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would begin its file anew
@@ -257,27 +257,6 @@ class CheckpointAndResume(Steering):
         if message[:1] == b"!":
             raise ValueError(message[1:].decode())
         return checkpoint_file.unpack(message) if message else None
-
-    def _check(self, checkpoint: Checkpoint) -> None:
-        about = checkpoint.about
-        if about.get("format") != checkpoint_file.FORMAT:
-            raise ValueError(
-                f"These checkpoints were written by another version of tfdist. Received: {self.directory} with format "
-                f"{about.get('format')}; this one reads {checkpoint_file.FORMAT}."
-            )
-        if not self.model.trainable_variables:
-            raise ValueError(
-                "A model that its first step builds has nothing yet that a checkpoint could be given to: call it, or its parts, on "
-                f"a batch before `fit`. Received: {self.directory} and {type(self.model).__name__} without weights."
-            )
-        theirs, mine = about["model"], signature(self.model)
-        differ = [f"{other} in the file, {own} here" for other, own in zip(theirs, mine, strict=False) if other != own]
-        differ.append(f"{len(theirs)} variables in the file, {len(mine)} here")
-        if theirs != mine:
-            raise ValueError(
-                "These checkpoints are of another model or optimizer; give another folder, or remove them. Received: "
-                f"{self.directory}, {differ[0]}."
-            )
 
 
 def _callbacks_of(kind: Any) -> list[Any]:

@@ -1,10 +1,12 @@
 """Half precision: the policy, and a loss scale on which all replicas agree."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
+from tfdist._keras.optimizers.added_slots import with_added_slots
 from tfdist._keras.optimizers.applying import apply_local, apply_sums, sum_gradients
 from tfdist._keras.optimizers.kinds import scales_loss, wants_local
 from tfdist._keras.optimizers.loss_scale import BaseLossScaleOptimizer
@@ -121,6 +123,9 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 ranks_of(distribution).rescale_kept(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))
+
+    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
+        super().load_own_variables(with_added_slots(self, store))
 
     def get_config(self) -> dict[str, Any]:
         config = super().get_config()

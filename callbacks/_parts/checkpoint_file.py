@@ -12,9 +12,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from tfdist._keras.running.fits import Place
+from tfdist._keras.state.training_state import is_extension_dtype
 
 _log = logging.getLogger(__name__)
 FORMAT = 3
+READABLE_FORMATS = (2, FORMAT)
+_NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _PATTERN = re.compile(r"epoch-(\d{6,})(?:-step-(\d{8,}))?\.tfdist")
 
 
@@ -41,20 +44,30 @@ def pack(checkpoint: Checkpoint) -> bytes:
         {'epoch': 3}
     """
     buffer = io.BytesIO()
-    about = np.frombuffer(json.dumps(checkpoint.about).encode(), np.uint8)
-    np.savez(buffer, **{**checkpoint.arrays, "__about__": about})  # type: ignore[arg-type]
+    dtypes = {name: array.dtype.name for name, array in checkpoint.arrays.items() if is_extension_dtype(array.dtype)}
+    arrays = {name: array.view(f"V{array.itemsize}") if name in dtypes else array for name, array in checkpoint.arrays.items()}
+    about = np.frombuffer(json.dumps({**checkpoint.about, "dtypes": dtypes}).encode(), np.uint8)
+    np.savez(buffer, **{**arrays, "__about__": about})  # type: ignore[arg-type]
     return buffer.getvalue()
 
 
 def unpack(data: bytes) -> Checkpoint:
     """What `pack` packed; a ValueError if it is not whole."""
     try:
-        with np.load(io.BytesIO(data), allow_pickle=False) as file:
-            arrays = {name: file[name] for name in file.files}
+        with zipfile.ZipFile(io.BytesIO(data)) as file:
+            arrays = {name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()}
         about = json.loads(arrays.pop("__about__").tobytes().decode())
     except (zipfile.BadZipFile, EOFError, KeyError, OSError, ValueError) as error:
         raise ValueError(f"not a whole checkpoint ({error})") from error
+    arrays |= {name: arrays[name].view(dtype) for name, dtype in about.pop("dtypes", {}).items()}
     return Checkpoint(about, arrays)
+
+
+def _read_array(data: bytes) -> np.ndarray:
+    # Files up to 1.0.0 describe float8_e5m2 by a type code that NumPy writes, but does not read.
+    if data.startswith(b"{'descr': '<f1'", _NPY_PREFIX_BYTES):
+        data = data.replace(b"<f1", b"|V1", 1)
+    return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
 
 
 def write(folder: pathlib.Path, checkpoint: Checkpoint, keep: int) -> None:

@@ -1,10 +1,12 @@
 """RMSprop that becomes momentum SGD."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
+from tfdist._keras.optimizers.added_slots import with_added_slots
 from tfdist._keras.optimizers.optimizer import Optimizer
 from tfdist._keras.variables import unwrap
 from tfdist._keras.version import keras
@@ -55,6 +57,9 @@ class RMSpropToSGD(Optimizer):
         in it would rise with it. Slices of embeddings are made dense: m falls in each step, whether a row is used or not.
     """
 
+    # 0.1.0 saved D + R / eta as the velocity. With that as D, and R = 0, the next steps are the same.
+    slots_since_1_0 = ("rmsprop_velocity",)
+
     def __init__(
         self,
         learning_rate: Any = 0.1,
@@ -88,6 +93,9 @@ class RMSpropToSGD(Optimizer):
             velocity.assign(self.momentum * velocity - rate * gradient)
         by_sgd, by_rmsprop = velocities
         variable.assign_add(tf.where(learning_rate > 0, learning_rate * by_sgd + by_rmsprop, 0))
+
+    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
+        super().load_own_variables(with_added_slots(self, store))
 
     def get_config(self) -> dict[str, Any]:
         return {**super().get_config(), **{name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")}}

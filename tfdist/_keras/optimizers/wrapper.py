@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import abc
+from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
+from tfdist._keras.optimizers.added_slots import with_added_slots
 from tfdist._keras.optimizers.applying import build, deserialize, Gradients, sum_gradients, Variables
 from tfdist._keras.optimizers.slots import Slots
 from tfdist._keras.version import keras, KERAS_3
@@ -95,6 +98,9 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     learning_rate = lr = _of_inner("learning_rate")
     iterations = _of_inner("iterations")
+
+    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
+        super().load_own_variables(with_added_slots(self, store))
 
     def get_config(self) -> dict[str, Any]:
         return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}

@@ -1,5 +1,7 @@
 """Everything that training goes on from, as arrays."""
 
+from __future__ import annotations
+
 from typing import Any
 
 import numpy as np
@@ -13,7 +15,7 @@ from tfdist._keras.optimizers.slots import forget, variable_keys
 from tfdist._keras.state.ownership import EACH, Owned, ownership_of, saved_by
 from tfdist._keras.state.random_states import random_state, set_random_state
 from tfdist._keras.variables import all_copies, fill, first_copy, name_and_shape, optimizer_variables, optimizers_of, unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._keras.version import keras, KERAS_3
 from tfdist.ranks.ranks import ranks_of
 
 
@@ -51,7 +53,7 @@ def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> N
                 build(each, weights)
     for index, variable in enumerate(training_variables(model)):
         name, ownership = saved_by(arrays.keys(), index)
-        saved = arrays[name]
+        saved = with_dtype(arrays[name], variable)
         if ownership is EACH and not getattr(_apart_of(model), "has_own_state", False):
             saved = saved.mean(0, keepdims=True)  # from now on ranks exchange in every step
         now = ownership_of(variable)
@@ -63,6 +65,26 @@ def restore_training(model: Any, arrays: dict[str, np.ndarray], ranks: Any) -> N
     finish_layers(model)
     states = arrays["random"]
     set_random_state(states[ranks.rank % len(states)])
+
+
+def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
+    """Gives raw bytes the variable's dtype: files up to 1.0.0 do not name the dtypes that NumPy lacks, such as bfloat16."""
+    if saved.dtype.type is not np.void:
+        return saved
+    dtype = np.dtype(tf.as_dtype(variable.dtype).as_numpy_dtype)
+    if saved.itemsize == tf.bfloat16.size:  # the only one of its size, whatever the variable is now
+        return saved.view(tf.bfloat16.as_numpy_dtype).astype(dtype)
+    if saved.itemsize != dtype.itemsize or not is_extension_dtype(dtype):
+        raise ValueError(
+            "The checkpoint holds this variable in an 8-bit or 4-bit dtype that it does not name: resume with the dtypes that "
+            f"wrote it. Received: {name_and_shape(variable)} of {dtype}."
+        )
+    return saved.view(dtype)
+
+
+def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
+    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's files cannot name those."""
+    return dtype.isbuiltin == 2
 
 
 def has_clients(model: Any) -> bool:
@@ -81,21 +103,26 @@ def signature(model: Any) -> list[str]:
     return [*names, *(name_and_shape(unwrap(variable)) for variable in _keras_variables(model))]
 
 
-def build_optimizer(model: Any) -> None:
-    """Lets the optimizer make its variables; called in the strategy's scope."""
+def build_optimizer(model: Any, optimizer: keras.optimizers.Optimizer | None = None) -> None:
+    """Lets the model's optimizer, or one inside it, make its variables; called in the strategy's scope."""
     if model.trainable_variables:  # else its first step makes them
-        build(model.optimizer, list(model.trainable_variables))
+        build(optimizer or model.optimizer, list(model.trainable_variables))
 
 
 def training_variables(model: Any) -> list[Any]:
     """The TensorFlow variables of a model and its optimizers, without those of metrics."""
     found = [*map(unwrap, _keras_variables(model))]
     for optimizer in optimizers_of(model):
-        found += optimizer_variables(optimizer)
-        # Keras 2 does not count the learning rate and the loss scale among an optimizer's variables.
-        found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
-        found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
+        found += variables_of_optimizer(optimizer)
     return list({id(variable): variable for variable in found}.values())
+
+
+def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
+    """With the learning rate and the loss scale, which Keras 2 does not count among them; on Keras 3 these come twice."""
+    found = optimizer_variables(optimizer)
+    found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
+    found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
+    return found
 
 
 def _trained_by(optimizer: Any, model: Any) -> list[int]:

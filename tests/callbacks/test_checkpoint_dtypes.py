@@ -1,0 +1,71 @@
+"""Checkpoints of variables whose dtype NumPy does not have by itself."""
+
+import io
+import json
+import pathlib
+
+import keras
+import ml_dtypes
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.training import some_data
+from tfdist._keras.state.training_state import with_dtype
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.callbacks._parts.checkpoint_file import Checkpoint, pack, unpack
+
+DTYPES = ["bfloat16", "float8_e4m3fn", "float8_e5m2"]
+
+
+def values(dtype):
+    return np.array([[1, -2], [3, 0]]).astype(getattr(ml_dtypes, dtype))
+
+
+def as_1_0_0_wrote(array):
+    buffer = io.BytesIO()
+    np.savez(buffer, v0=array, __about__=np.frombuffer(json.dumps({"format": 3}).encode(), np.uint8))
+    return unpack(buffer.getvalue()).arrays["v0"]
+
+
+@pytest.mark.parametrize("dtype", [*DTYPES, "int4"])
+def test_a_file_keeps_the_dtype(dtype):
+    arrays = {"matrix": values(dtype).T, "scalar": values(dtype)[0, :1].reshape(())}
+    read = unpack(pack(Checkpoint({}, arrays))).arrays
+    for name, array in arrays.items():
+        assert (read[name].dtype, read[name].shape, read[name].tobytes()) == (array.dtype, array.shape, array.tobytes())
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_a_file_that_names_no_dtype_takes_that_of_the_variable(dtype):
+    read = with_dtype(as_1_0_0_wrote(values(dtype)), tf.Variable(values(dtype), trainable=False))
+    assert (read.dtype, read.tobytes()) == (values(dtype).dtype, values(dtype).tobytes())
+
+
+def test_bytes_are_never_taken_for_another_dtype():
+    half = tf.Variable(np.zeros((2, 2), np.float16))
+    np.testing.assert_array_equal(with_dtype(as_1_0_0_wrote(values("bfloat16")), half), [[1, -2], [3, 0]])
+    with pytest.raises(ValueError, match="resume with the dtypes that wrote it"):
+        with_dtype(as_1_0_0_wrote(values("float8_e4m3fn")), tf.Variable(np.zeros((2, 2), np.int8)))
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "tensorflow"))
+def test_bfloat16_training_resumes_exactly():
+    """A sharded optimizer's state travels between ranks to be saved."""
+    strategy = tfdist.HierarchicalStrategy(shard_optimizer=True)
+
+    def train(epochs, callbacks):
+        keras.utils.set_random_seed(0)
+        with strategy.scope():
+            layers = [keras.layers.Dense(units, dtype="bfloat16") for units in (4, 1)]
+            model = keras.Sequential([keras.Input((6,)), *layers])
+            model.compile(keras.optimizers.SGD(0.05, momentum=0.9), "mse")
+        history = model.fit(*some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks)
+        return history.epoch, [weight.tobytes() for weight in model.get_weights()]
+
+    _, whole = train(2, [CheckpointAndResume("run")])
+    if strategy.is_chief:
+        pathlib.Path("run/epoch-000002.tfdist").unlink()
+    assert train(2, [CheckpointAndResume("run")]) == ([1], whole)
