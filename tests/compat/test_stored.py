@@ -1,0 +1,78 @@
+"""What an earlier release has stored opens, and training goes on from it as it did in that release."""
+
+import json
+import logging
+import pathlib
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.compat import cases
+from tests.compat.releases import archive, RELEASES, unpack
+from tests.harness import Layout, on_ranks
+
+# Processors round differently; state that is lost changes weights by 1e-3 and more.
+TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}
+
+
+def saved_models():
+    for release in RELEASES:
+        with archive(release) as file:
+            yield from ((release, name.removesuffix(".keras")) for name in sorted(file.namelist()) if name.endswith(".keras"))
+
+
+def assert_close(found, expected, path):
+    """Compares what is expected; the state of a callback may have gained entries."""
+    if isinstance(expected, dict):
+        for key, value in expected.items():
+            assert_close(found[key], value, f"{path}/{key}")
+    elif expected is None:
+        assert found is None, path
+    else:
+        assert np.shape(found) == np.shape(expected), path
+        np.testing.assert_allclose(found, expected, err_msg=path, **TOLERANCE)
+
+
+def assert_resumes(release, name, strategy, folder):
+    checkpoints = unpack(release, folder) / "checkpoints"
+    expected = json.loads((checkpoints / f"{name}.json").read_text())
+    assert expected["steps"] < 4 * cases.EPOCHS  # a training that starts over would end with the same weights
+    assert_close(cases.train(name, strategy, checkpoints / name), expected, f"{release}/{name}")
+
+
+@pytest.mark.parametrize(("release", "name"), list(saved_models()))
+def test_a_saved_model_trains_on(release, name, tmp_path):
+    model = keras.models.load_model(unpack(release, tmp_path) / f"{name}.keras")
+    cases.three_steps(model, name)
+    assert_close(cases.weights_of(model), json.loads((tmp_path / f"{name}.json").read_text()), name)
+
+
+@pytest.mark.parametrize("name", [name for name, case in cases.TRAININGS.items() if case.ranks == 1])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
+    caplog.set_level(logging.WARNING, "tfdist")
+    assert_resumes(release, name, tf.distribute.get_strategy() if name == "pipeline" else tfdist.HierarchicalStrategy(), tmp_path)
+    assert ("the others start without their state" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_checkpoints_of_two_ranks_resume():
+    strategy = tfdist.HierarchicalStrategy()
+    for release in RELEASES:
+        for name in (name for name, case in cases.TRAININGS.items() if case.ranks == 2):
+            assert_resumes(release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}"))
+
+
+def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
+    folder = unpack("0.1.0", tmp_path) / "checkpoints" / "rmsprop_to_sgd"
+    model = cases.compiled(cases.network(), cases.sgd())
+    with pytest.raises(ValueError, match="another model or optimizer.* in the file, SGD here"):
+        model.fit(cases.dataset(), shuffle=False, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(folder)])
+
+
+def test_every_callback_is_in_the_stored_training(tmp_path):
+    public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
+    assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {"CheckpointAndResume"}

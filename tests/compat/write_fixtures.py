@@ -1,0 +1,105 @@
+"""Stores what a release writes, for the tests of this folder. Run it for each new release, on Keras 3 and on Keras 2:
+
+    git worktree add ../release COMMIT            # 0.1.0 is 85692dc, 1.0.0 is 362f4b6
+    .venv/bin/python tests/compat/write_fixtures.py ../release
+    .venv-addons/bin/python tests/compat/write_fixtures.py ../release
+
+It needs mpirun. Each run writes fixtures/VERSION-kerasN.zip:
+
+    NAME.keras           a compiled model after three steps
+    NAME.json            its weights after three more
+    checkpoints/NAME/    the folder of an interrupted training
+    checkpoints/NAME.json    the outcome when the release itself resumes it
+    api.json             the public names, with their parameters (Keras 3 only)
+    network.json         what `tfdist plan --save-network` has measured (Keras 3 only)
+"""
+
+import importlib.metadata
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+
+FIXTURES = pathlib.Path(__file__).resolve().parent / "fixtures"
+KERAS = importlib.metadata.version("keras").partition(".")[0]
+
+
+def write_checkpoints(out, ranks):
+    import cases
+    import tensorflow as tf
+
+    import tfdist
+
+    shared = tfdist.HierarchicalStrategy()
+    for name, case in cases.TRAININGS.items():
+        if case.ranks != ranks:
+            continue
+        strategy, folder = tf.distribute.get_strategy() if name == "pipeline" else shared, out / "checkpoints" / name
+        outcome = cases.train(name, strategy, folder, interrupt=True)
+        if outcome is None:
+            copy = out.parent / "resumed" / name
+            if shared.is_chief:
+                shutil.copytree(folder, copy)
+            outcome = cases.train(name, strategy, copy)
+        else:  # 0.1.0 and 1.0.0 cannot read their own bfloat16; a training that has ended must come back as it is
+            outcome |= {"steps": 0, "logs": {}}
+        if shared.is_chief:
+            shutil.rmtree(folder / "report", ignore_errors=True)
+            folder.with_suffix(".json").write_text(json.dumps(outcome))
+
+
+def write_models(out):
+    import cases
+
+    for name, make in cases.saved_models().items():
+        model = make()
+        cases.three_steps(model, name)
+        model.save(out / f"{name}.keras")
+        cases.three_steps(model, name)
+        (out / f"{name}.json").write_text(json.dumps(cases.weights_of(model)))
+
+
+def write_in_release(out, checkout, ranks):
+    import tfdist
+
+    assert pathlib.Path(tfdist.__file__).is_relative_to(out.parent), f"{tfdist.__file__} is not that of the release"
+    write_checkpoints(out, ranks)
+    if ranks > 1:
+        return
+    write_models(out)
+    if KERAS == "3":
+        import public_api
+
+        (out / "api.json").write_text(json.dumps(public_api.describe((checkout / "docs" / "api.md").read_text())))
+
+
+def main(checkout):
+    version = re.search(r'__version__ = "(.+)"', (checkout / "tfdist" / "__init__.py").read_text())[1]
+    with tempfile.TemporaryDirectory() as temporary:
+        work = pathlib.Path(temporary)
+        shutil.copytree(checkout / "tfdist", work / "tfdist")
+        shutil.copytree(checkout / "callbacks", work / "tfdist" / "callbacks")
+        (out := work / "out").mkdir()
+        path = os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ["PATH"]])
+        environ = os.environ | {"PYTHONPATH": temporary, "PATH": path}
+        mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-np", "2"]
+        script = [sys.executable, pathlib.Path(__file__).resolve(), out, checkout]
+        commands = [[*script, "1"], [*mpirun, *script, "2"]]
+        if KERAS == "3":
+            (work / "sizes.json").write_text("[4096]")
+            plan = ["plan", "sizes.json", "--max-devices", "2", "--save-network", out / "network.json"]
+            commands.append([*mpirun, sys.executable, "-c", "from tfdist.cli import main; main()", *plan])
+        for command in commands:
+            subprocess.run(command, cwd=work, env=environ, check=True)
+        shutil.make_archive(str(FIXTURES / f"{version}-keras{KERAS}"), "zip", out)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) == 2:
+        main(pathlib.Path(sys.argv[1]).resolve())
+    else:
+        write_in_release(pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), int(sys.argv[3]))
