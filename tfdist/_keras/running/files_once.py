@@ -50,6 +50,8 @@ def files_once(call: Any) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for checkpoint in checkpoints if KERAS_3 and (succession.is_written[ranks.rank] or ranks.now.is_elastic) else []:
             stack.enter_context(_saving_by(checkpoint, call.model, succession.saved_elsewhere(call.model)))
+        for board in [each for each in callbacks if type(each) is keras.callbacks.TensorBoard and not KERAS_3]:
+            stack.enter_context(_writing_in_place(board))
         yield
     if any(succession.is_written) or ranks.now.is_elastic:  # a rank that is lost changes who writes
         ranks.meet(lambda: "end fit")
@@ -78,6 +80,16 @@ def _saving_by(checkpoint: Any, model: Any, saved: SavedElsewhere) -> Iterator[N
     finally:
         del checkpoint.set_model
         checkpoint.set_model(model)
+
+
+@contextlib.contextmanager
+def _writing_in_place(board: keras.callbacks.TensorBoard) -> Iterator[None]:
+    """On every rank but the first, Keras 2 would write to a temporary folder and delete it."""
+    board._get_log_write_dir, board._delete_tmp_write_dir = lambda: board.log_dir, lambda: None
+    try:
+        yield
+    finally:
+        del board._get_log_write_dir, board._delete_tmp_write_dir
 
 
 class GoOnAsRank0(keras.callbacks.Callback):
