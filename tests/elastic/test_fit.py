@@ -179,7 +179,9 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
     expected = once("long elastic fit", train_long)
     strategy = tfdist.distribute()
     own_file = pathlib.Path(f"{os.getpid()}.keras")
-    found = train_long([Slow(), keras.callbacks.ModelCheckpoint(own_file)])
+    own_log = own_file.with_suffix(".csv")
+    found = train_long([Slow(), keras.callbacks.ModelCheckpoint(own_file), keras.callbacks.CSVLogger(own_log)])
+    assert own_log.read_text().splitlines()[-1].startswith("23,")
     assert strategy.extended.ranks.gather_rows(np.array([own_file.exists()])).tolist() == [[1], [1], [1]]
     assert not strategy.extended.ranks.has_constants
     for mine, theirs in zip(found, expected, strict=True):
