@@ -76,6 +76,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         elastic: Whether `fit` goes on without a rank that is lost. Defaults to what `tfdist run --min-np` says.
         shard_optimizer: Whether `fit` updates each variable on one rank, which alone keeps its slots; "hosts" for one rank of each
             host. Defaults to `False`.
+        loss_reduction: What the loss of a custom `train_step` is to a replica's samples. "auto" finds that out from what the step
+            computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
+            adds them up; both turn that analysis off. Defaults to `"auto"`.
 
     Raises:
         ValueError: If an argument is not one of those known, a device does not exist or is given twice.
@@ -102,11 +105,13 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         sync: Sync | None = None,
         elastic: bool | None = None,
         shard_optimizer: bool | Literal["hosts"] = False,
+        loss_reduction: Literal["auto", "mean", "sum"] = "auto",
     ) -> None:
         check_backend()
         check_known("check_input", check_input, get_args(InputCheck))
         compression = compression_of(compression)
         check_known("algorithm", algorithm, ALGORITHMS)
+        check_known("loss_reduction", loss_reduction, ("auto", "mean", "sum"))
         check_known("elastic", elastic, (None, True, False))
         check_sync(sync, pipelined=pipelined, compression=compression)
         if fusion_bytes < 0:
@@ -124,6 +129,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             "communicator": engine.name,
             "compression": config_of(compression),
             "fusion_bytes": fusion_bytes,
+            "loss_reduction": loss_reduction,
             "shard_optimizer": shard_optimizer,
             "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,
         }
@@ -132,7 +138,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self._agreement = Agreement(control, is_elastic=engine.is_elastic)
         found = agree_on_devices(connected._replace(control=control), self._agreement, devices, pipelined=bool(pipelined))
         self._devices, topology = found.own, found.topology
-        self._pipelined, self.check_input = int(pipelined), check_input
+        self._pipelined, self.check_input, self.loss_reduction = int(pipelined), check_input, loss_reduction
         self._agreement.compare("HierarchicalStrategy", {"strategy": self._settings})
         sums = create_sums(connected, found, algorithm, compression)
         # Clients are simulated in one process too.

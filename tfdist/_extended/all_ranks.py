@@ -12,9 +12,11 @@ from tensorflow.python.distribute import cross_device_utils, distribute_utils, v
 from tfdist._extended.datasets.chain import facts_of, static_batch_size
 from tfdist._extended.kept_by_model import KeptByModel
 from tfdist._extended.step.batch_part import BatchPart
+from tfdist._extended.step.notices import Notices
 from tfdist._extended.step.step import Step
 from tfdist._extended.sums.gradients import gather_strings, merge_duplicates, scale, zero_without_rows
 from tfdist._extended.sums.noise_scale import NoiseScaleMeter
+from tfdist._extended.sums.samples import gather_samples, Samples
 from tfdist._keras.running.calls import is_trained_on
 from tfdist.agreement import RankMismatchError
 from tfdist.collectives.executor import create_own_executor, Executor
@@ -22,6 +24,8 @@ from tfdist.collectives.kept import Kept
 from tfdist.collectives.step_clock import StepClock
 from tfdist.collectives.sums.bucket_sum import sum_copies
 from tfdist.communicators.control import Control
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.operations import label
 from tfdist.inputs.differences import NUMBER_BITS, reason_of
 from tfdist.ranks.ranks import Ranks
 from tfdist.ranks.world import World
@@ -50,7 +54,7 @@ class AllRanks(Ranks):
         self.step: Step | None = None
         self.noise_scale_meter: NoiseScaleMeter | None = None
         self.dataset: Any = None
-        self.kept = KeptByModel()
+        self.kept, self._notices = KeptByModel(), Notices()
         with tf.device("CPU:0"):
             self._read = tf.Variable(0, dtype=tf.int64, trainable=False, name="tfdist_read")
             self._parts = tf.Variable([*world.parts, world.num_replicas], dtype=tf.int64, trainable=False, name="tfdist_parts")
@@ -183,12 +187,13 @@ class AllRanks(Ranks):
         return [totals[index] if index in totals else self._sum_slices(copies) for index, copies in enumerate(local)]
 
     def _sum_slices(self, copies: list[Any]) -> Any:
+        merge = merge_duplicates if self.step is None or self.step.merges_slices else lambda slices: slices
         with tf.device(copies[0].device):
-            local = merge_duplicates(cross_device_utils.aggregate_tensors_or_indexed_slices(copies, tf.add_n))
+            local = merge(cross_device_utils.aggregate_tensors_or_indexed_slices(copies, tf.add_n))
         if not self.now.has_others:
             return local
         rows, indices = self._executor.all_gather(local.values), self._executor.all_gather(local.indices)
-        return merge_duplicates(tf.IndexedSlices(rows, indices, local.dense_shape))
+        return merge(tf.IndexedSlices(rows, indices, local.dense_shape))
 
     def _own_copies(self, value: Any) -> list[Any]:
         # What is not distributed is the same on every replica.
@@ -208,7 +213,11 @@ class AllRanks(Ranks):
     def shares(self) -> list[Any]:
         """What part of the batch's rows each replica of this rank has."""
         parts = None if self.step is None else self.step.parts
-        return [part.share for part in parts] if parts else [tf.constant(1 / self.world.num_replicas)] * self.now.num_local
+        if parts:
+            return [part.share for part in parts]
+        share = tf.constant(1 / self.world.num_replicas)
+        label(share, Dependence(degree=1))
+        return [share] * self.now.num_local
 
     def from_owners(self, values: list[Any], owners: Sequence[int]) -> list[Any]:
         """Each value as the rank has it that owns it."""
@@ -245,6 +254,20 @@ class AllRanks(Ranks):
         """Which of this process's replicas is asking."""
         return int(values_util.get_current_replica_id_as_int())
 
+    def can_communicate(self) -> bool:
+        """Whether a replica may run a collective in the graph that is being traced."""
+        return self.step is not None and self.step.reaches(("CondBranchFuncGraph",) if self.now.num_local == 1 else ())
+
+    def warn(self, reason: str) -> None:
+        """Warns once for each model that its step may differ from that of one process."""
+        if self.step is not None and self.everyone.rank == 0:
+            self._notices.warn(self.step.model, reason)
+
+    def log_loss(self, decision: str) -> None:
+        """Says once for each model how the loss of its custom step was understood."""
+        if self.step is not None and self.step.averages and self.everyone.rank == 0:
+            self._notices.log_loss(self.step.model, decision)
+
     def share_of_batch(self) -> Any:
         """What part of the batch's rows a replica has; called in the replica."""
         return self.shares()[self.replica]
@@ -275,6 +298,10 @@ class AllRanks(Ranks):
         if tensor.dtype != tf.string or not self.now.has_others:
             return self._executor.all_gather(tensor)
         return gather_strings(tensor, self._executor.all_gather, lambda length: self.longest(length, "gather strings"))
+
+    def gather_samples(self, copies: Sequence[Samples]) -> Samples:
+        """The samples of all replicas in the order of the batch, given those of this rank's."""
+        return gather_samples(copies, self.gather_over_ranks)
 
     def gather_rows(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         self.meet(lambda: purpose or f"gather an array of {array.shape}")

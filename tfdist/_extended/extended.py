@@ -9,6 +9,7 @@ One step, as `Strategy.run` traces it:
 """
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -23,8 +24,12 @@ from tfdist._extended.datasets.dataset import distribute_dataset, RankDataset
 from tfdist._extended.datasets.iterated import count_iterators
 from tfdist._extended.datasets.own_data import OwnInput
 from tfdist._extended.replica_context import use_own_context
+from tfdist._extended.step.analyzed import Batch, corrected, run_analyzed
 from tfdist._extended.step.batch_part import BatchPart
+from tfdist._extended.step.conditions import watch_conditions
 from tfdist._extended.step.outputs import mean_outputs, put_together, sum_with_metrics
+from tfdist._extended.step.readings import Readings, user_frame
+from tfdist._extended.step.replica import StepReplica
 from tfdist._extended.step.step import Step
 from tfdist._extended.sums.gradients import mean
 from tfdist._extended.sums.shapes import set_gradient_shapes
@@ -32,7 +37,10 @@ from tfdist._extended.variables import host_variable
 from tfdist._extended.variables.new_variables import NewVariables
 from tfdist._extended.variables.replicated import MirroredVariable, OnReadVariable, OUR_CLASSES
 from tfdist._extended.variables.state import State
-from tfdist._keras.running.calls import current_call, has_own_loss, names_replicas, passes_whole_batch
+from tfdist._keras.losses.gradients import patch_optimizers
+from tfdist._keras.losses.replicas import corrector
+from tfdist._keras.running.calls import current_call, names_replicas, passes_whole_batch
+from tfdist._keras.running.user_code import has_custom_step, has_user_code
 from tfdist.checks import check_not_compiled
 from tfdist.inputs.marks import mark_of, numbered
 from tfdist.inputs.rows import count_rows, take_rows
@@ -52,7 +60,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     def __init__(self, strategy: Any, devices: list[str], ranks: AllRanks) -> None:
         self.ranks = ranks
-        self.state = State()
+        self.state, self._readings = State(), Readings()
         self.elasticity: Any = None
         self.apart: Any = None
         self.sharding: Any = None
@@ -65,6 +73,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self._task_type, self._task_id = "worker", ranks.rank
         super().__init__(strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice())
         use_own_context()
+        watch_conditions()
         count_iterators()
 
     # Who and how many ------------------------------------------------------------------------------------------------------
@@ -75,9 +84,12 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     @property
     def _num_replicas_in_sync(self) -> Any:
-        step = self.ranks.step
-        if step is None or tf.distribute.get_replica_context() is None:
-            return self._world.num_replicas
+        step, replicas = self.ranks.step, self._world.num_replicas
+        is_in_step = step is not None and tf.distribute.get_replica_context() is not None
+        if replicas > 1 and (not is_in_step or corrector() is not None) and (frame := user_frame()) is not None:
+            return self._readings.read(replicas, frame, step.model if step else None)
+        if step is None or not is_in_step:
+            return replicas
         if step.averages:
             return BatchPart.of_share(self._world.num_replicas, tf.ones([]))  # there is nothing to divide a loss by
         return self._world.num_replicas if step.parts is None else step.parts[values_util.get_current_replica_id_as_int()]
@@ -144,8 +156,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return outputs
         # Who writes a `train_step` writes it for one process, where a loss is the mean of its rows.
         self.ranks.has_constants |= self._world.is_elastic and names_replicas(current_call())
-        averages = has_own_loss(current_call()) and not self._container_strategy().pipelined
-        step = self.ranks.step = Step(fn, averages=averages)
+        strategy, model = self._container_strategy(), getattr(current_call(), "model", None)
+        is_open = model is not None and not strategy.pipelined  # a pipeline's step is ours
+        is_custom = is_open and has_custom_step(model)
+        step = self.ranks.step = Step(fn, averages=is_custom and strategy.loss_reduction != "sum")
         try:
             self.new_variables.broadcast_new()
             step.is_apart = self.apart is not None and self.apart.steps_apart(current_call())
@@ -158,12 +172,21 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
                     self.ranks.note_read(numbered(mark_of(args), 1))
                 parts, num_replicas = self.ranks.parts()
                 args = distribute_utils.regroup(tuple(take_rows(args, part, num_replicas) for part in parts))
-            step.parts = self._batch_parts(step, args, kwargs)
-            outputs = super()._call_for_each_replica(fn, args, kwargs)
-            put_together(step, self.ranks)
+
+            def run(function: Callable[..., object], batch: Batch) -> tuple[object, dict[str, tf.Tensor]]:
+                step.parts = self._batch_parts(step, args, kwargs)
+                outputs = super(HierarchicalExtended, self)._call_for_each_replica(function, batch, kwargs)
+                put_together(step, self.ranks)
+                return outputs, mean_outputs(outputs, self.ranks) if is_custom and not step.is_prediction else {}
+
+            if is_open and strategy.loss_reduction == "auto" and has_user_code(model):
+                patch_optimizers()
+                function = corrected(fn, step, StepReplica(self.ranks, step, self._readings))
+                outputs, self.means = run_analyzed(step, functools.partial(run, function), tuple(args), self._world.num_local)
+            else:
+                outputs, self.means = run(fn, args)
             if step.is_apart:
                 self.apart.note_written(list(step.written.values()))
-            self.means = mean_outputs(outputs, self.ranks) if averages else {}
             step.is_apart = False
             self.new_variables.broadcast_new()
         finally:

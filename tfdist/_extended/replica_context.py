@@ -1,12 +1,20 @@
 """How a replica sums values with the others."""
 
+import threading
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
-from tensorflow.python.distribute import mirrored_run
+from tensorflow.python.distribute import distribute_utils, mirrored_run
 from tensorflow.python.eager import record
 
-from tfdist._extended.sums.gradients import check_numbers
+from tfdist._extended.step.conditions import agree_on_branches
+from tfdist._extended.sums.gradients import check_numbers, scale
+from tfdist._keras.losses.replicas import corrector
+from tfdist.dataflow.corrector import using
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.errors import UnsupportedStepError
+from tfdist.dataflow.operations import label
 
 
 class ReplicaContext(mirrored_run._MirroredReplicaContext):
@@ -18,8 +26,52 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
     (TensorFlow 2.21 and 2.22; tests/test_order_of_updates.py). Here each sum has its own operation, where a tape may ask for it.
     """
 
+    def _merge_call(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        ranks = getattr(self._strategy.extended, "ranks", None)
+        graph = getattr(threading.current_thread(), "graph", None)
+        if ranks is None or graph is tf.compat.v1.get_default_graph():
+            return super()._merge_call(fn, args, kwargs)
+        is_alone = not ranks.now.has_other_replicas
+        if not is_alone and (ranks.now.num_local > 1 or not agree_on_branches(graph)):
+            raise UnsupportedStepError(
+                "Replicas cannot apply gradients or communicate inside tf.while_loop or a nested tf.function, nor inside tf.cond "
+                "if a process has several devices. Move the call out of it; to update in some steps only, use "
+                "tfdist.optimizers.GradientAccumulation, or start one process for each device. Received: a collective in "
+                f"{getattr(tf.compat.v1.get_default_graph(), 'name', 'another graph')!r}, with {ranks.now.num_local} device(s) "
+                "in each process."
+            )
+        with using(None):
+            return distribute_utils.select_replica(0, tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs))
+
+    @tf.autograph.experimental.do_not_convert
+    def all_gather(self, value: Any, axis: int, options: Any = None) -> Any:
+        if (current := corrector()) is None:
+            return super().all_gather(value, axis, options)
+        share = current.replica.share if current.replica.averages else 1.0
+        # TensorFlow adds up the replicas' gradients of the result, which a step that averages has yet to weight.
+        given = tf.nest.map_structure(lambda each: current.exact(tf.convert_to_tensor(each)).tensor, value)
+        with using(None):
+            given = tf.nest.map_structure(lambda each: _scale_gradient(each, tf.math.reciprocal_no_nan(share)), given)
+            whole = tf.nest.map_structure(lambda each: _scale_gradient(each, share), super().all_gather(given, axis, options))
+        for each in tf.nest.flatten(whole):
+            label(each, Dependence())
+        return whole
+
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
+        if (current := corrector()) is None:
+            return self._all_reduce(reduce_op, value, options)
+        is_mean = str(getattr(reduce_op, "value", reduce_op)).upper() == "MEAN"
+        given, dependences = zip(*(current.for_all_reduce(each, is_mean=is_mean) for each in tf.nest.flatten(value)), strict=True)
+        with using(None):
+            results = self._all_reduce(reduce_op, list(given), options)
+        for result, dependence in zip(results, dependences, strict=True):
+            if isinstance(result, tf.IndexedSlices):
+                label(result.indices, Dependence())
+            label(getattr(result, "values", result), dependence)
+        return tf.nest.pack_sequence_as(value, results)
+
+    def _all_reduce(self, reduce_op: Any, value: Any, options: Any) -> Any:
         values = tf.nest.flatten(value)
         if self.num_replicas_in_sync > 1:
             for each in values:
@@ -46,6 +98,13 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
             return tf.identity(result), lambda gradient: self.all_reduce(operation, gradient)
 
         return reduced(value)
+
+
+def _scale_gradient(tensor: tf.Tensor, factor: tf.Tensor | float) -> tf.Tensor:
+    """The same tensor, whose gradient is multiplied by a factor."""
+    if not tensor.dtype.is_floating:
+        return tensor
+    return tf.custom_gradient(lambda same: (tf.identity(same), lambda gradient: scale(gradient, factor)))(tensor)
 
 
 def use_own_context() -> None:

@@ -2,6 +2,8 @@
 
 import functools
 
+from tfdist._keras.layers.batch_shapes import patch_batch_shapes
+from tfdist._keras.layers.statistics import patch_layer_statistics
 from tfdist._keras.losses.mended import mend_losses
 from tfdist._keras.losses.replicas import as_one_process
 from tfdist._keras.optimizers.accumulation import mend_optimizers
@@ -21,6 +23,8 @@ def mend_keras() -> None:
     download_whole()
     mend_losses()
     mend_predictions()
+    patch_batch_shapes()
+    patch_layer_statistics()
     # What a layer draws while it is built, as a constant that nobody would broadcast, must be the same on all ranks.
     keras.layers.Layer._maybe_build = as_one_process()(keras.layers.Layer._maybe_build)
     if KERAS_3:

@@ -97,7 +97,7 @@ class Executor:
         numbers = [tf.cast(value, tf.int64), tf.cast(read, tf.int64)]
         total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_meet"))
         total.set_shape([])
-        _of_graph()["met"] = total
+        graph_notes()["met"] = total
         return total
 
     @property
@@ -233,7 +233,7 @@ class Executor:
     def _send(self, send: Callable[[str], Any], kind: str, *, in_order: bool = False) -> Any:
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
-        met, notes = self._met(kind), _of_graph()
+        met, notes = self._met(kind), graph_notes()
         number = notes["sent"] = notes.get("sent", 0) + 1
         with tf.control_dependencies([met]):
             if in_order or self._engine.in_order:
@@ -253,9 +253,9 @@ class Executor:
         return tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=looked_at)
 
     def _met(self, kind: str) -> Any:
-        if "met" not in _of_graph():
+        if "met" not in graph_notes():
             self.meet(lambda: f"{kind} tensors outside of a step", 0)
-        return _of_graph()["met"]
+        return graph_notes()["met"]
 
     def _in_order(self, operation: Callable[[], Any]) -> Any:
         with tf.control_dependencies([self._token.read_value()]):
@@ -286,7 +286,7 @@ def _next(steps: Steps, answer: Any) -> tuple[Message | None, list[Any]]:
         return None, end.value
 
 
-def _of_graph() -> dict[str, Any]:
+def graph_notes() -> dict[str, Any]:
     """What this module notes about the graph that is being built: kept with the graph, and gone with it.
 
     The branches of a condition belong to the graph around them: the ranks have met there, and names of messages are not used twice.

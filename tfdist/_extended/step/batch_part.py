@@ -6,6 +6,9 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.operations import label, label_of
+
 
 class BatchPart(int):
     """The number of replicas, in a step whose batch may not be divided evenly.
@@ -27,6 +30,7 @@ class BatchPart(int):
     @classmethod
     def make(cls, replicas: int, rows: Any, total_rows: Any) -> BatchPart:
         part = cls.of_share(replicas, tf.math.divide_no_nan(tf.cast(rows, tf.float32), tf.cast(total_rows, tf.float32)))
+        label(part.share, Dependence(degree=1))
         part.has_rows = bool(tf.get_static_value(rows)) or part.has_rows
         return part
 
@@ -38,4 +42,8 @@ class BatchPart(int):
 
     def __tf_tensor__(self, dtype: Any = None, name: str | None = None) -> Any:
         dtype = tf.as_dtype(dtype or tf.float32)  # who divides a loss by it does not say of what type it must be
-        return tf.cast(tf.math.reciprocal_no_nan(self.share), dtype) if dtype.is_floating else tf.constant(int(self), dtype)
+        if not dtype.is_floating:
+            return tf.constant(int(self), dtype)
+        tensor = tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
+        label(tensor, Dependence(degree=-(label_of(self.share) or Dependence()).degree))
+        return tensor

@@ -14,7 +14,7 @@ _SUM = tf.VariableAggregation.SUM
 
 
 def mean_outputs(outputs: Any, ranks: AllRanks) -> dict[str, Any]:
-    """The means over the batch of the losses that each replica returned for its rows, by name; called in a step that averages.
+    """The means over the batch of the losses that each replica returned for its rows, by name; called in a custom step.
 
     Keras 2 would add them up, and Keras 3 would count each replica alike.
     """
@@ -24,12 +24,18 @@ def mean_outputs(outputs: Any, ranks: AllRanks) -> dict[str, Any]:
     plain = {name: value for name, value in outputs.items() if not isinstance(value, Mapping)}
     copies = {name: list(map(_number, getattr(value, "values", [value] * alike))) for name, value in plain.items()}
     scalars = {name: each for name, each in copies.items() if all(tf.is_tensor(v) and v.shape.rank == 0 for v in each)}
-    losses = {name: each for name, each in scalars.items() if each[0].dtype.is_floating}
-    if not losses:
+    numbers = {name: each for name, each in scalars.items() if each[0].dtype.is_floating or each[0].dtype.is_integer}
+    if not numbers:
         return {}
-    shares = ranks.shares()
-    weighted = [[scale(copy, share) for copy, share in zip(each, shares, strict=True)] for each in losses.values()]
-    return dict(zip(losses, ranks.sum_local(weighted, "exact"), strict=True))
+    # Where gradients are summed, the replicas' losses add up to that of the batch.
+    summed = set() if ranks.averages else set(map(id, ranks.step.losses if ranks.step else ()))
+
+    def part(copy: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
+        return copy if id(copy) in summed else scale(copy if copy.dtype.is_floating else tf.cast(copy, tf.float32), share)
+
+    parts = [[part(*pair) for pair in zip(each, ranks.shares(), strict=True)] for each in numbers.values()]
+    totals = zip(numbers.items(), ranks.sum_local(parts, "exact"), strict=True)
+    return {name: total if each[0].dtype.is_floating else tf.cast(tf.round(total), each[0].dtype) for (name, each), total in totals}
 
 
 def _number(value: Any) -> Any:

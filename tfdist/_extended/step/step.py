@@ -9,6 +9,7 @@ import tensorflow as tf
 
 from tfdist._extended.step.batch_part import BatchPart
 from tfdist._keras.running.calls import current_call
+from tfdist._keras.running.user_code import may_merge_slices
 from tfdist.collectives.kept import Kept
 
 
@@ -18,6 +19,11 @@ class Step:
     Attributes:
         averages: Whether gradients are averaged over the rows of replicas, and not summed.
         is_of_keras: Whether a method of a model does it, and no loop of the user's.
+        has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
+        is_analyzed: Whether it runs under `tfdist.dataflow`.
+        has_read_sizes: Whether the user's code may have made constants of it, or of the batch's values.
+        merges_slices: Whether the slices of an embedding's gradient that have the same index may be added up.
+        losses: What tapes have differentiated, in a step that is not analyzed.
         summed_to: The first of the variables whose gradients were summed last.
         summed: The ids of all variables whose gradients were summed.
         by_hand: Trainable variables into which replicas wrote something of their own rows, by id.
@@ -28,6 +34,14 @@ class Step:
         call, name = current_call(), getattr(fn, "__name__", type(fn).__name__)
         self._purpose, self.averages = f"{call.method}: {name}" if call else f"run {name}", averages
         self.is_of_keras = call is not None
+        self.model = call.model if call else None
+        self.is_prediction = call is not None and call.method.startswith("predict")
+        self.is_clean = self.is_apart = self.is_analyzed = self.has_static_sizes = self.has_read_sizes = False
+        self.merges_slices = call is not None and may_merge_slices(call.model)
+        self.restart()
+
+    def restart(self) -> None:
+        """Forgets what was done so far, to begin in the current graph."""
         self._sums: list[str] = []
         self._of_sums = ""
         self.number_of_sums = 0
@@ -38,7 +52,7 @@ class Step:
         self.parts: list[BatchPart] | None = None
         self.counts: list[Any] | None = None
         self.rows: Any = None
-        self.is_clean = self.is_apart = False
+        self.losses: list[tf.Tensor] = []
         self.written: dict[int, Any] = {}
         self.graph = tf.compat.v1.get_default_graph()
 
@@ -51,6 +65,13 @@ class Step:
             yield
         finally:
             vars(self).update(before)
+
+    def reaches(self, kinds: tuple[str, ...]) -> bool:
+        """Whether the current graph is that of the step, or nested in it by graphs of some classes."""
+        graph = tf.compat.v1.get_default_graph()
+        while graph is not self.graph and type(graph).__name__ in kinds:
+            graph = graph.outer_graph
+        return graph is self.graph
 
     def note_sums(self, sums: list[Any]) -> None:
         self.number_of_sums += 1

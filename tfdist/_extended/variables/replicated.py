@@ -5,6 +5,7 @@ from typing import Any
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
+from tfdist._keras.losses.replicas import corrector
 from tfdist._keras.state.ownership import Owned, Ownership, SAME
 from tfdist._keras.variables import depends_on_rows, ops_behind
 
@@ -63,6 +64,11 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             return super().assign_add(value, *args, **kwargs)
         return self.assign(self._get_cross_replica() + tf.cast(value, self.dtype), *args, **kwargs)
 
+    def assign_sub(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+        if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
+            return super().assign_sub(value, *args, **kwargs)
+        return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
+
     def share_out(self, total: Any) -> None:
         """Makes the copies of all ranks sum up to a value: TensorFlow gives each a part, of integers a rounded one."""
         holds_it = self._distribute_strategy.extended.ranks.rank == 0
@@ -105,17 +111,21 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
 
     def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
         step = self._distribute_strategy.extended.ranks.step
-        own_copy = self._aggregation == tf.VariableAggregation.NONE and self.dtype.is_floating
-        if step is None or not own_copy or self.tfdist_slot_of is not None:
+        if step is None or self._aggregation != tf.VariableAggregation.NONE or self.tfdist_slot_of is not None:
+            return super()._update_replica(update_fn, value, **kwargs)
+        current, is_local = corrector(), None
+        if current is not None and current.replica.can_scale() and isinstance(value, tf.Tensor | tf.IndexedSlices):
+            value, is_local = current.for_variable(self._get_on_device_or_primary(), value)
+        if not self.dtype.is_floating:
             return super()._update_replica(update_fn, value, **kwargs)
         # Of ranks that step apart, a teacher follows its own student, though its weights look as if an optimizer changed them.
         # A number that a step keeps in a `tf.Variable` is trainable too, unless its writer says otherwise.
         may_differ = step.is_apart or not self.trainable or self.shape.rank == 0
-        if may_differ or (not self._distribute_strategy.pipelined and _is_drawn(value)):
+        if may_differ or (is_local is None and not self._distribute_strategy.pipelined and _is_drawn(value)):
             step.written.setdefault(id(self), self)
             if step.is_apart and not self.trainable:  # no other rank's rows come in place of its own
                 return _update_with_rows(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
-        elif step.averages and depends_on_rows(value):
+        elif is_local or (is_local is None and step.averages and depends_on_rows(value)):
             step.by_hand.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 

@@ -1,19 +1,27 @@
 """Keras's losses, mended so that all replicas together compute what one process does."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import inspect
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.losses.metrics import following_outputs, mend_means
-from tfdist._keras.losses.replicas import in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
-from tfdist._keras.variables import depends_on_rows, unwrap
+from tfdist._keras.losses.gradients import factor_of_samples, patch_gradients
+from tfdist._keras.losses.metrics import following_outputs, patch_metrics
+from tfdist._keras.losses.replicas import as_one_process, corrector, in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
+from tfdist._keras.variables import depends_on_rows
 from tfdist._keras.version import is_keras_module, keras, KERAS_3, keras_module
+from tfdist.dataflow.corrector import using
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import label
 
+_thread = threading.local()
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
@@ -26,11 +34,11 @@ def mend_losses() -> None:
     one number for the batch                      each replica computes it for all rows
     ```
     """
-    keras.losses.Loss.__call__ = _seeing_all(keras.losses.Loss.__call__)
+    keras.losses.Loss.__call__ = _analyzed(_seeing_all(keras.losses.Loss.__call__))
     _mend_keras_3() if KERAS_3 else _mend_keras_2()
-    _mend_tapes()
+    patch_gradients()
     _mend_average_loss()
-    mend_means()
+    patch_metrics()
 
 
 def mend_own_losses(model: Any) -> None:
@@ -39,7 +47,7 @@ def mend_own_losses(model: Any) -> None:
         owner: Any = next((cls for cls in type(loss).__mro__ if "__call__" in vars(cls)), None)
         is_loss = isinstance(loss, keras.losses.Loss) and owner is not None
         if is_loss and not hasattr(owner.__call__, "tfdist_wraps") and not is_keras_module(owner.__module__):
-            owner.__call__ = _given_all(owner.__call__)
+            owner.__call__ = _analyzed(_given_all(owner.__call__))
 
 
 def _given_all(original: Any) -> Any:
@@ -63,15 +71,57 @@ def _given_all(original: Any) -> Any:
     return call
 
 
+def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
+    """In an analyzed step, a loss is given the values of one process, and declares what it returns."""
+
+    @functools.wraps(distributed)
+    def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
+        current = corrector()
+        if current is None or _reduction(self) == "none":
+            return distributed(self, *args, **kwargs)
+        flat = tf.nest.flatten((args, kwargs))
+        values = {place: current.exact(each) for place, each in enumerate(flat) if isinstance(each, tf.Tensor)}
+        args, kwargs = tf.nest.pack_sequence_as(
+            (args, kwargs), [values[p].tensor if p in values else e for p, e in enumerate(flat)]
+        )
+        is_changed = any(value.tensor is not flat[place] for place, value in values.items())
+        is_composite = any(isinstance(each, tf.RaggedTensor | tf.SparseTensor) for each in flat)
+        is_shared = all(value.dependence.form is Form.SHARED for value in values.values()) and not is_composite
+        if is_shared and (is_changed or not current.replica.has_static_sizes):
+            with as_one_process():
+                return distributed(self, *args, **kwargs)
+        filtered = [value.tensor for value in values.values() if not value.dependence.is_regular and value.dependence.axis == 0]
+        with using(None), _filtered(filtered[0] if filtered else None):
+            found = distributed(self, *args, **kwargs)
+        if isinstance(found, tf.Tensor):
+            label(found, Dependence(Form.PARTIAL, degree=int(not ranks().averages and not _is_scaled_later(self))))
+        return found
+
+    return call
+
+
+@contextlib.contextmanager
+def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
+    """Tells a loss that it is given what a mask has left of the samples, so that its mean counts by how many are left."""
+    _thread.filtered = samples
+    try:
+        yield
+    finally:
+        _thread.filtered = None
+
+
+def _is_scaled_later(loss: keras.losses.Loss) -> bool:
+    """Keras 2 divides some losses by the number of replicas after the call."""
+    return not KERAS_3 and _reduction(loss) in ("auto", "sum_over_batch_size")
+
+
 def _reduction(loss: Any) -> str:
     return str(getattr(loss, "reduction", None)).lower()
 
 
 def _part_of(loss: Any, found: Any) -> Any:
     """What each replica returns of a loss that all have computed alike."""
-    # Keras 2 divides some by the number of replicas after the call.
-    is_scaled_later = not KERAS_3 and _reduction(loss) in ("auto", "sum_over_batch_size")
-    return found if ranks().averages or is_scaled_later else found * tf.cast(ranks().share_of_batch(), found.dtype)
+    return found if ranks().averages or _is_scaled_later(loss) else found * tf.cast(ranks().share_of_batch(), found.dtype)
 
 
 def _seeing_all(original: Any) -> Any:
@@ -89,9 +139,12 @@ def _seeing_all(original: Any) -> Any:
                 return original(self, *batch)
 
         if not why_whole_batch(self, y_true, y_pred):
+            filtered, _thread.has_divisor = getattr(_thread, "filtered", None), False
             found = computed(y_true, y_pred, sample_weight)
             if found.shape.num_elements() == 0:  # where it is known that there are no rows, Keras 3 does not add up their values
                 found = tf.reduce_sum(found)
+            if filtered is not None and reduction != "sum" and not _thread.has_divisor:
+                found *= _relative(tf.cast(tf.shape(filtered)[0], found.dtype))
             return tf.math.divide_no_nan(found, tf.cast(share, found.dtype)) if averages and reduction == "sum" else found
         return _part_of(self, of_whole_batch(computed, y_true, y_pred, sample_weight))
 
@@ -114,6 +167,7 @@ def _allowing_means(loss: Any, allows: bool) -> Iterator[None]:
 
 def _relative(divisor: Any) -> Any:
     """What a mean over some of a replica's rows, or weighted ones, counts for more than its rows do."""
+    _thread.has_divisor = True
     total = tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, divisor)
     share = tf.cast(ranks().share_of_batch(), divisor.dtype)
     return tf.stop_gradient(tf.math.divide_no_nan(divisor, total * share))
@@ -149,11 +203,11 @@ def _counting_rows(aggregate: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(aggregate)
     def aggregate_rows(self: Any, loss: Any) -> Any:
         found, shape = aggregate(self, loss), tf.convert_to_tensor(loss).shape
-        if not shape.rank or not in_replica():
+        if not shape.rank or not in_replica() or corrector() is not None:
             return found
         # A regulariser may leave a value for each weight, in as many rows as a batch has: it is made of variables alone.
         is_of_rows = shape[1:].num_elements() == 1 if tf.executing_eagerly() else depends_on_rows(loss)
-        return found * tf.cast(_factor(loss), found.dtype) if is_of_rows else found
+        return found * tf.cast(factor_of_samples(loss), found.dtype) if is_of_rows else found
 
     return aggregate_rows
 
@@ -217,45 +271,25 @@ def _mend_average_loss() -> None:
 
     @functools.wraps(original)
     def compute_average_loss(per_example_loss: Any, sample_weight: Any = None, global_batch_size: Any = None) -> Any:
+        current = corrector()
+        if current is not None and global_batch_size is not None:
+            if not tf.is_tensor(global_batch_size):
+                label(global_batch_size := tf.constant(global_batch_size), Dependence())  # it is no local batch size
+            found = original(per_example_loss, sample_weight, global_batch_size)
+            if isinstance(per_example_loss, tf.Tensor) and current.is_invariant(per_example_loss):
+                label(found, Dependence(Form.PARTIAL, degree=1))  # of samples that each replica has drawn, as a generator's
+            return found
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
         total = original(per_example_loss, sample_weight, 1)
         share = tf.cast(1.0 if ranks().averages else ranks().share_of_batch(), total.dtype)
-        return total * tf.math.divide_no_nan(share, tf.cast(tf.shape(per_example_loss)[0], total.dtype))
+        count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
+        if (
+            current is not None
+            and current.replica.has_static_sizes
+            and not current.is_invariant(tf.convert_to_tensor(per_example_loss))
+        ):
+            label(count, Dependence(degree=1))
+        return total * tf.math.divide_no_nan(share, count)
 
     tf.nn.compute_average_loss = compute_average_loss
-
-
-def _mend_tapes() -> None:
-    """Lets a tape's gradient of one number a row be that of their sum over all replicas, in a `train_step` for one process.
-
-    ```
-    one number, or one a task   taken for means over rows: the step's sum over replicas weights them by a replica's share
-    one number a row            TensorFlow differentiates their sum, which must not be weighted: it is divided by the share
-    ```
-
-    Gradients by something else than variables, as in a gradient penalty, stay within a replica.
-    """
-    original = tf.GradientTape.gradient
-
-    @functools.wraps(original)
-    def gradient(self: Any, target: Any, sources: Any, output_gradients: Any = None, *args: Any, **kwargs: Any) -> Any:
-        targets = tf.nest.flatten(target)
-        may_be = output_gradients is None and any(tf.is_tensor(loss) and loss.shape.rank != 0 for loss in targets)
-        if may_be and in_replica() and ranks().averages:
-            if all(isinstance(unwrap(source), tf.Variable) for source in tf.nest.flatten(sources)):
-                output_gradients = [tf.ones_like(loss) * tf.cast(_factor(loss), loss.dtype) for loss in targets]
-        return original(self, target, sources, output_gradients, *args, **kwargs)
-
-    tf.GradientTape.gradient = gradient
-
-
-def _factor(loss: Any) -> Any:
-    """What makes up for a replica's share, by which everything will be multiplied, where there is a value for each row."""
-    if loss.shape.rank == 0:
-        return tf.ones([])
-    of_rows = tf.math.divide_no_nan(1.0, tf.cast(ranks().share_of_batch(), tf.float32))
-    # A length that is not known before a batch comes is that of the batch.
-    if loss.shape[0] is None:
-        return of_rows
-    return tf.where(tf.equal(tf.cast(ranks().rows_of_replica(), tf.int64), loss.shape[0]), of_rows, 1.0)

@@ -10,6 +10,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._keras.version import is_keras_module
+from tfdist.dataflow.corrector import Corrector, current_corrector
 from tfdist.inputs.functions import trace, why_not_row_wise
 
 _thread = threading.local()
@@ -27,6 +28,12 @@ def in_replica() -> bool:
 def ranks() -> Any:
     """What knows of the other replicas; under our strategy only."""
     return tf.distribute.get_strategy().extended.ranks
+
+
+def corrector() -> Corrector | None:
+    """What corrects this replica's step; None if the step is not analyzed, and in code that handles replicas itself."""
+    current = current_corrector()
+    return current if current is not None and in_replica() else None
 
 
 def is_alone() -> bool:
@@ -64,10 +71,10 @@ def _look(loss: Any, y_true: Any, y_pred: Any) -> str:
     modules = (type(loss).__module__, str(getattr(getattr(loss, "fn", None), "__module__", "keras.")))
     if not all(is_keras_module(module) for module in modules):
         return why_not_row_wise(function.graph)
-    return "compares rows" if _compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
+    return "compares rows" if compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
 
 
-def _compares_rows(loss: Any, rank: int | None) -> bool:
+def compares_rows(loss: Any, rank: int | None) -> bool:
     """Whether one of Keras's own compares rows with each other, or sums over them before it divides, as `Dice(axis=(0, 1, 2))`."""
     axes = getattr(loss, "_fn_kwargs", {}).get("axis")
     axes = axes if isinstance(axes, list | tuple) else () if axes is None else (axes,)

@@ -14,15 +14,14 @@ import tensorflow as tf
 
 from tfdist._keras.losses.mended import mend_own_losses
 from tfdist._keras.running.apart import bring_together, check_not_apart
+from tfdist._keras.running.user_code import has_custom_step, user_classes
 from tfdist._keras.variables import unwrap
 from tfdist._keras.version import is_keras_module, keras, KERAS_3
 from tfdist.inputs.differences import reads_data
 
 _METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
 _TRAINING = ("fit", "train_on_batch")
-_OF_LOSSES = {"train_step", "test_step", "compute_loss"}
-_OF_RANKS = {"replica_id_in_sync_group", "topology"}
-_OF_REPLICAS = {"num_replicas_in_sync", "compute_average_loss", "scale_regularization_loss"}
+_OF_REPLICAS = {"num_replicas_in_sync", "compute_average_loss", "scale_regularization_loss", "replica_id_in_sync_group", "topology"}
 
 
 class Call:
@@ -187,34 +186,10 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     return is_read_on or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
 
 
-def has_own_loss(call: Call | None) -> bool:
-    """Whether a model's class says itself what its loss is, as for one process: by a `train_step`, `test_step` or `compute_loss`.
-
-    Who divides it by the number of replicas has written it for several, whose gradients are summed.
-    """
-    own = _own_functions(call)
-    return bool(_OF_LOSSES & own.keys()) and not _names_in(own.values()) & _OF_REPLICAS
-
-
 def names_replicas(call: Call | None) -> bool:
     """Whether a model's class asks how many replicas there are, or which one it runs on."""
-    functions = [function for cls in _users_classes(call) for function in vars(cls).values()]
-    return bool(_names_in(functions) & (_OF_REPLICAS | _OF_RANKS))
-
-
-def _own_functions(call: Call | None) -> dict[str, Any]:
-    """What the user's classes of the running model define, by name."""
-    return {name: function for cls in reversed(_users_classes(call)) for name, function in vars(cls).items()}
-
-
-def _users_classes(call: Call | None) -> list[type]:
-    """The classes of the running model that are neither Keras's nor ours."""
-    classes = type(call.model).__mro__ if call else ()
-    return [
-        cls
-        for cls in classes
-        if not is_keras_module(cls.__module__) and not cls.__module__.startswith("tfdist.") and cls is not object
-    ]
+    functions = [function for cls in (user_classes(call.model) if call else ()) for function in vars(cls).values()]
+    return bool(_names_in(functions) & _OF_REPLICAS)
 
 
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
@@ -257,7 +232,7 @@ def global_metrics(call: Call | None, outputs: Any, means: Mapping[str, Any]) ->
     found |= {name: {inner: results[inner] for inner in group} for name, group in groups.items() if group.keys() <= results.keys()}
     tracker: Any = getattr(call.model, "_loss_tracker", None) if KERAS_3 else None
     is_of_compile = tracker is not None and metrics.get(tracker.name) is tracker
-    if is_of_compile and tracker.name in found.keys() & means.keys() and _own_functions(call).keys() & _OF_LOSSES:
+    if is_of_compile and tracker.name in found.keys() & means.keys() and has_custom_step(call.model):
         # `compile` has made it, also for a step that counts the loss for itself.
         counted, mean = found[tracker.name], means[tracker.name]
         is_counted = tf.convert_to_tensor(unwrap(tracker.count)) > 0

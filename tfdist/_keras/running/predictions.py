@@ -13,6 +13,11 @@ def mend_predictions() -> None:
 
     @functools.wraps(original)
     def concat(value: Any, strategy: Any) -> Any:
-        return strategy.gather(value, axis=0) if hasattr(strategy.extended, "ranks") else original(value, strategy)
+        if not hasattr(strategy.extended, "ranks"):
+            return original(value, strategy)
+        return strategy.extended.ranks.gather_samples(strategy.experimental_local_results(value))
 
     module._multi_worker_concat = concat
+    # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which that fails on.
+    of_devices = module.concat
+    module.concat = functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis))

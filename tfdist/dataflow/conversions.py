@@ -1,0 +1,186 @@
+"""Rescales a replica's tensors, or all-reduces them, according to how they depend on the batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Literal, NamedTuple, Protocol
+
+import tensorflow as tf
+
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import label
+
+_MAY_BE_REPLICAS = "a constant factor in it may have been computed from num_replicas_in_sync in Python, as by `1.0 / replicas`"
+_MAY_BE_BATCH_SIZE = "it divides a sum by a constant, which may be the local batch size as Python read it from a shape"
+
+
+class Replica(Protocol):
+    """The replica that runs a step, and the way to the others."""
+
+    @property
+    def averages(self) -> bool:
+        """Whether the step's gradients are averaged over replicas, weighted by their samples; else they are summed."""
+
+    @property
+    def share(self) -> tf.Tensor:
+        """Its fraction of the batch."""
+
+    @property
+    def is_first(self) -> tf.Tensor:
+        """Whether it is replica 0."""
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas."""
+
+    @property
+    def batch_size(self) -> int | None:
+        """The global size of a full batch, if it is known."""
+
+    @property
+    def has_static_sizes(self) -> bool:
+        """Whether Python sees the local batch size in shapes, as it does eagerly."""
+
+    @property
+    def has_read_sizes(self) -> bool:
+        """Whether Python constants may have been computed from the local batch."""
+
+    @property
+    def hidden_replica_count(self) -> Literal["", "program", "model"]:
+        """Whose code has read `num_replicas_in_sync` for a purpose that could not be seen, if any."""
+
+    def can_scale(self) -> bool:
+        """Whether the current graph may use `share`."""
+
+    def can_communicate(self) -> bool:
+        """Whether the current graph may run collectives."""
+
+    def all_reduce(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Sums over all replicas, without a gradient."""
+
+    def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Concatenates the replicas' tensors along axis 0, without a gradient."""
+
+    def warn(self, reason: str) -> None:
+        """Says once that the step may differ from one process."""
+
+    def log(self, decision: str) -> None:
+        """Says once how a loss was understood."""
+
+
+class Value(NamedTuple):
+    """A tensor, and how it depends on the batch."""
+
+    tensor: tf.Tensor
+    dependence: Dependence
+
+
+class CannotConvertError(Exception):
+    """A conversion is needed where none can be added to the graph."""
+
+
+def multiply(tensor: tf.Tensor, weight: tf.Tensor | float) -> tf.Tensor:
+    """Multiplies in the tensor's dtype; a weight of 0 also cancels the NaN that a replica without samples may compute."""
+    return tf.math.multiply_no_nan(tensor, tf.cast(weight, tensor.dtype))
+
+
+class Conversions:
+    """Changes the degree of a value, or turns it into the value of one process; see `dependence`."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+
+    @property
+    def step_degree(self) -> int:
+        """The degree that the step's all-reduce expects of gradients."""
+        return 0 if self.replica.averages else 1
+
+    def settle(self, dependence: Dependence, *, is_loss: bool = False) -> Dependence:
+        """Resolves what the Python constants in a term may hide, with a warning, since that cannot be known."""
+        replica, constants = self.replica, dependence.constants
+        if constants is None or dependence.factor != 1:
+            return dependence
+        if dependence.degree == 0 and (reader := replica.hidden_replica_count):
+            has_inverse = any(math.isclose(constant * replica.replicas, 1, rel_tol=1e-3) for constant in constants)
+            if has_inverse or (is_loss and reader == "model"):
+                replica.warn(_MAY_BE_REPLICAS)
+                return dependence.but(factor=1 / replica.replicas if reader == "model" else 1, constants=None)
+        if dependence.degree == 1 and dependence.form is Form.PARTIAL and replica.has_read_sizes:
+            replica.warn(_MAY_BE_BATCH_SIZE)
+            size = replica.batch_size or math.nan
+            is_global = dependence.summed != size and any(math.isclose(constant * size, 1, rel_tol=1e-3) for constant in constants)
+            return dependence.but(degree=int(is_global), constants=None)
+        return dependence
+
+    def rescale(self, value: Value, degree: float) -> Value:
+        """The same value with another degree, and without a factor."""
+        dependence = self.settle(value.dependence)
+        if dependence.scale == (degree, 1) or dependence.is_zero:
+            return Value(value.tensor, dependence)
+        if not self.replica.can_scale():
+            raise CannotConvertError
+        form = Form.PARTIAL if dependence.form is Form.SHARED and dependence.degree else dependence.form
+        tensor = multiply(value.tensor, self._weight(dependence, degree))
+        return Value(tensor, dependence.but(form=form, degree=degree, factor=1, constants=None, is_constant=False))
+
+    def _weight(self, dependence: Dependence, degree: float) -> tf.Tensor | float:
+        given, factor = dependence.scale
+        if given == degree:
+            return 1 / factor
+        base = self.replica.share if degree > given else tf.math.reciprocal_no_nan(self.replica.share)
+        weight = base if abs(degree - given) == 1 else base ** abs(degree - given)
+        return weight if factor == 1 else weight / factor
+
+    def totals(self, values: Sequence[Value]) -> list[Value]:
+        """What one process has in place of some sums, means or counts, by one all-reduce; tapes differentiate through it."""
+        if not self.replica.can_communicate():
+            raise CannotConvertError
+        weights = [self._weight(self.settle(value.dependence), 1) for value in values]
+        parts = [_part(value.tensor, weight) for value, weight in zip(values, weights, strict=True)]
+        totals = zip(values, weights, self.replica.all_reduce(parts), strict=True)
+        return [Value(self._with_gradient(value.tensor, weight, total), Dependence()) for value, weight, total in totals]
+
+    def _with_gradient(self, local: tf.Tensor, weight: tf.Tensor | float, total: tf.Tensor) -> tf.Tensor:
+        if not local.dtype.is_floating:
+            return tf.cast(tf.round(total), local.dtype) if total.dtype.is_floating else total
+        replica = self.replica
+
+        def backward(upstream: tf.Tensor) -> tf.Tensor:
+            # Each replica's backward pass will be weighted by `step_weight` when gradients are all-reduced.
+            step_weight = replica.share if replica.averages else tf.sign(replica.share)
+            (summed,) = replica.all_reduce([multiply(tf.convert_to_tensor(upstream), step_weight)])
+            return multiply(summed, tf.math.divide_no_nan(weight, step_weight))
+
+        result = tf.custom_gradient(lambda _: (tf.identity(total), backward))(local)
+        label(result, Dependence())
+        return result
+
+    def extremum(self, value: Value) -> Value:
+        """The maximum or minimum over all replicas."""
+        if not self.replica.can_communicate():
+            raise CannotConvertError
+        local = tf.cast(value.tensor, tf.int32) if value.tensor.dtype.is_bool else value.tensor
+        candidates = self.replica.all_gather(local[None])
+        best = (tf.reduce_max if value.dependence.form is Form.MAXIMUM else tf.reduce_min)(candidates, 0)
+        best.set_shape(local.shape)
+        if not local.dtype.is_floating:
+            return Value(tf.cast(best, value.tensor.dtype), Dependence())
+        ties = tf.reduce_sum(tf.cast(tf.equal(candidates, best), local.dtype), 0)
+        weight = tf.math.divide_no_nan(tf.cast(tf.equal(local, best), tf.float32), tf.cast(ties, tf.float32))
+        return Value(self._with_gradient(local, tf.stop_gradient(weight), best), Dependence())
+
+    def first(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Replica 0's tensor, on all replicas."""
+        if not self.replica.can_communicate():
+            raise CannotConvertError
+        local = tf.cast(tensor, tf.int32) if tensor.dtype.is_bool else tensor
+        (total,) = self.replica.all_reduce([tf.where(self.replica.is_first, local, tf.zeros_like(local))])
+        return tf.cast(total, tensor.dtype)
+
+
+def _part(tensor: tf.Tensor, weight: tf.Tensor | float) -> tf.Tensor:
+    """A replica's term of a total; integers that must be weighted are summed as float64."""
+    if isinstance(weight, float) and weight == 1:
+        return tensor
+    return multiply(tensor if tensor.dtype.is_floating else tf.cast(tensor, tf.float64), weight)

@@ -1,0 +1,243 @@
+"""Corrects what leaves a replica's step: losses on their way into a tape, gradients, values for variables, metrics and logs."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeAlias, TypeVar
+
+import tensorflow as tf
+
+from tfdist.dataflow.analysis import Analysis
+from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
+from tfdist.dataflow.operations import label, label_of
+from tfdist.dataflow.sources import Sources
+
+Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
+_Result = TypeVar("_Result")
+_thread = threading.local()  # each replica runs in a thread of its own
+
+
+def current_corrector() -> Corrector | None:
+    """The corrector of the step that this thread runs; None if there is none, or while it is paused."""
+    return getattr(_thread, "corrector", None)
+
+
+@contextlib.contextmanager
+def using(corrector: Corrector | None) -> Iterator[None]:
+    """Makes a corrector the current one; None pauses it, for code that handles replicas itself."""
+    before, _thread.corrector = current_corrector(), corrector
+    try:
+        yield
+    finally:
+        _thread.corrector = before
+
+
+class Corrector:
+    """Makes one replica's step contribute what it must for the result of one process."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica, self.sources = replica, Sources()
+        self.conversions = Conversions(replica)
+        self._analysis = Analysis(self.sources, replica.warn, self.conversions)
+        self._graph = tf.compat.v1.get_default_graph()
+
+    def convert(self, tensor: tf.Tensor, conversion: Callable[[Value], _Result]) -> _Result:
+        """Resolves a tensor and converts it.
+
+        Raises:
+            UnsupportedStepError: If neither averaging nor summing gives the value of one process, and it cannot be rebuilt.
+        """
+        analysis, is_inner = (self._analysis, tf.compat.v1.get_default_graph() is not self._graph)
+        with using(None), analysis.afresh() if is_inner else contextlib.nullcontext():
+            for _ in range(2):
+                try:
+                    value = analysis.resolve(tensor)
+                    if value.dependence.doubt:
+                        self.replica.warn(value.dependence.doubt)
+                    return conversion(value)
+                except CannotConvertError:
+                    if analysis.keeps_statistics_local or not analysis.has_used_statistics:
+                        break
+                    self.replica.warn("it normalizes samples by statistics of the batch, which each replica takes from its own")
+                    analysis.keeps_statistics_local = True
+                    analysis.forget_rebuilt()
+        raise UnsupportedStepError(
+            "Neither averaging nor summing over replicas gives this value as one process computes it: it mixes sums and means "
+            "over the batch, or is not linear in one. That can be corrected only in the step itself, so move it out of tf.cond, "
+            f"tf.while_loop, tf.custom_gradient or a nested tf.function. To accept the difference, {OVERRIDE}. Received: "
+            f"{getattr(tensor, 'name', 'a tensor') if tf.is_symbolic_tensor(tensor) else 'a tensor'} of shape {tensor.shape}."
+        )
+
+    def exact(self, tensor: tf.Tensor) -> Value:
+        """The tensor of one process, or this replica's samples of it."""
+        value = self.convert(tensor, self._analysis.exact)
+        if value.tensor is not tensor and hasattr(tensor, "_keras_mask"):
+            value.tensor._keras_mask = tensor._keras_mask
+        return value
+
+    def is_invariant(self, tensor: tf.Tensor) -> bool:
+        """Whether a tensor does not depend on the batch."""
+        return self._analysis.is_invariant(tensor)
+
+    def as_degree(self, value: Value, degree: int) -> Value:
+        """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that of one process."""
+        dependence = value.dependence
+        if dependence.form not in (Form.SHARED, Form.PARTIAL) or not value.tensor.dtype.is_floating:
+            value = self._analysis.exact(value)
+        if value.dependence.form is Form.SAMPLES or not value.tensor.dtype.is_floating:
+            return value
+        return self.conversions.rescale(value, degree)
+
+    def for_average(self, tensor: tf.Tensor) -> Value:
+        """A value whose weighted average over replicas is that of one process; samples stay samples."""
+        return self.convert(tensor, lambda value: self.as_degree(value, 0))
+
+    # Gradients ---------------------------------------------------------------------------------------------------------------
+
+    def differentiate(
+        self,
+        targets: Sequence[tf.Tensor],
+        sources: Sequence[tf.Tensor | tf.Variable],
+        recording: contextlib.AbstractContextManager[object],
+        gradients_of: Callable[[list[tf.Tensor], list[tf.Tensor | tf.Variable]], list[Gradient]],
+    ) -> list[Gradient]:
+        """Gradients of the targets, scaled for the step's all-reduce if they are those of variables.
+
+        Args:
+            targets: The losses.
+            sources: What to differentiate by.
+            recording: A context in which new operations are differentiated too.
+            gradients_of: Differentiates.
+        """
+        of_variables = not any(isinstance(source, tf.Tensor) for source in sources)
+        with recording, self._analysis.afresh():
+            losses = [self._loss(target, is_scaled=of_variables or len(targets) > 1) for target in targets]
+            by = [
+                self.convert(each, lambda value: value) if isinstance(each, tf.Tensor) else Value(each, Dependence())
+                for each in sources
+            ]
+        with using(None):
+            gradients = gradients_of([loss.tensor for loss in losses], [source.tensor for source in by])
+        term = losses[0].dependence
+        degree, factor = term.scale
+        partial = Dependence(Form.PARTIAL, degree, factor)
+        for gradient, source in zip(gradients, by, strict=True):
+            if isinstance(gradient, tf.IndexedSlices):
+                self._label_slices(gradient, partial)
+            elif gradient is not None and source.dependence.form is Form.SAMPLES:
+                given = source.dependence
+                label(gradient, given.but(degree=degree - 1 - given.degree, factor=factor / given.factor, constants=None))
+            elif gradient is not None:
+                label(gradient, partial)
+        if of_variables and tf.compat.v1.get_default_graph() is self._graph:
+            self._analysis.group([gradient for gradient in gradients if isinstance(gradient, tf.Tensor)])
+        return gradients
+
+    def _loss(self, target: tf.Tensor, *, is_scaled: bool) -> Value:
+        def conversion(value: Value) -> Value:
+            if value.dependence.form not in (Form.SHARED, Form.SAMPLES, Form.PARTIAL):
+                value = self._analysis.exact(value)
+            if value.dependence.form is Form.SAMPLES and target.shape.rank is None and is_scaled:
+                self.replica.warn("the shape of its loss is not known, which is taken for one value for each sample")
+            is_rebuilt = value.tensor is not target
+            value = Value(value.tensor, self.conversions.settle(value.dependence.as_term(), is_loss=is_scaled))
+            if is_scaled:
+                self.replica.log(
+                    "rebuilt from terms that reduce the batch differently" if is_rebuilt else value.dependence.describe()
+                )
+            # A nested `tf.function` is cached, and cannot see the share of later steps: its gradients are scaled outside.
+            if (is_scaled or is_rebuilt) and self.replica.can_scale():
+                return self.conversions.rescale(value, self.conversions.step_degree)
+            return value
+
+        return self.convert(target, conversion)
+
+    def _label_slices(self, gradient: tf.IndexedSlices, partial: Dependence) -> None:
+        """An embedding's gradient has a slice for each lookup, which is one for each sample unless all look up the same."""
+        is_per_sample = not self._analysis.is_invariant(gradient.indices)
+        label(gradient.values, partial.but(form=Form.SAMPLES, degree=partial.degree - 1) if is_per_sample else partial)
+        label(gradient.indices, Dependence(Form.SAMPLES if is_per_sample else Form.SHARED))
+
+    def for_optimizer(self, gradient: Gradient, *, is_reduced: bool) -> Gradient:
+        """A gradient as an optimizer needs it: for the step's all-reduce, or as in one process if it `is_reduced` already."""
+        if isinstance(gradient, tf.IndexedSlices):
+            values = self.convert(gradient.values, lambda value: self._gradient(value, is_reduced=is_reduced))
+            return gradient if values is gradient.values else tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+        if not isinstance(gradient, tf.Tensor):
+            return gradient
+        return self.convert(gradient, lambda value: self._gradient(value, is_reduced=is_reduced))
+
+    def _gradient(self, value: Value, *, is_reduced: bool) -> tf.Tensor:
+        dependence, degree = value.dependence, self.conversions.step_degree
+        if dependence.is_constant and not dependence.is_zero and tf.executing_eagerly():
+            self.replica.warn("its gradients were changed outside of TensorFlow, by each replica for itself")
+        if dependence.form is Form.SAMPLES:
+            return (
+                value.tensor if is_reduced else self.conversions.rescale(Value(value.tensor, dependence.as_term()), degree).tensor
+            )
+        return self._analysis.exact(value).tensor if is_reduced else self.as_degree(value, degree).tensor
+
+    def for_all_reduce(self, given: object, *, is_mean: bool) -> tuple[object, Dependence]:
+        """What to put into an all-reduce that the user wrote, and what comes out.
+
+        The sum of the replicas' means is `replicas` times the mean of one process, and the mean of their sums as much less than
+        its sum. That factor is divided out wherever the result leaves the step, unless the user has done so.
+        """
+        if not isinstance(given, tf.Tensor | tf.IndexedSlices):
+            return given, Dependence()
+        value, replicas = self.convert(getattr(given, "values", given), lambda value: value), self.replica.replicas
+        found = value.dependence.as_term() if isinstance(given, tf.IndexedSlices) else value.dependence
+        tensor, result = value.tensor, Dependence()
+        if found.form is Form.PARTIAL and found.degree in (0, 1) and tensor.dtype.is_floating:
+            if found.degree == 0:
+                tensor = multiply(tensor, self.replica.share * replicas)  # 1 if the batch divides evenly
+            factor = found.scale[1] * replicas ** (1 - found.degree - is_mean)
+            result = result if math.isclose(factor, 1) else Dependence(Form.PARTIAL, factor=factor)
+        return tf.IndexedSlices(tensor, given.indices, given.dense_shape) if isinstance(given, tf.IndexedSlices) else tensor, result
+
+    # Variables ---------------------------------------------------------------------------------------------------------------
+
+    def for_variable(self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
+        """What a replica must write into its copy of a variable, and whether the copies must be averaged after the step."""
+        if isinstance(update, tf.IndexedSlices) and label_of(update.indices) is not None:  # a gradient
+            term = self.convert(
+                update.values, lambda value: self.conversions.rescale(Value(value.tensor, value.dependence.as_term()), 0)
+            )
+            return tf.IndexedSlices(term.tensor, update.indices, update.dense_shape), True
+        tensor = update.values if isinstance(update, tf.IndexedSlices) else update
+        value = self.convert(tensor, lambda value: self._written(copy, value))
+        is_local = not value.dependence.is_invariant
+        if is_local:
+            self.sources.note_write(copy.handle, Dependence(Form.PARTIAL))
+        if isinstance(update, tf.IndexedSlices):
+            if not self._analysis.is_invariant(update.indices):
+                self._refuse_samples(copy, is_certain=True)
+            return tf.IndexedSlices(value.tensor, update.indices, update.dense_shape), is_local
+        return value.tensor, is_local
+
+    def _written(self, copy: tf.Variable, value: Value) -> Value:
+        dependence = value.dependence
+        if dependence.form is Form.SAMPLES:
+            self._refuse_samples(copy, is_certain=dependence.is_certain)
+            return value
+        if not (dependence.is_invariant and dependence.is_random):
+            return self.as_degree(value, 0)
+        if self.replica.can_communicate():
+            return Value(self.conversions.first(value.tensor), Dependence())  # one draw, as in one process
+        self.replica.warn("it writes random numbers into a variable inside a branch or loop, where each replica draws its own")
+        return Value(value.tensor, Dependence(Form.PARTIAL))
+
+    def _refuse_samples(self, copy: tf.Variable, *, is_certain: bool) -> None:
+        if not is_certain:
+            self.replica.warn("it may keep values of single samples in a variable, of which replicas' copies are averaged")
+            return
+        raise UnsupportedStepError(
+            "The step keeps values of single samples in a variable, and each replica sees only its own. First collect them with "
+            f"tf.distribute.get_replica_context().all_gather. To average the replicas' copies instead, {OVERRIDE}. Received: a "
+            f"write to {copy.name!r} of shape {copy.shape}."
+        )

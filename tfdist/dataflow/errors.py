@@ -1,0 +1,7 @@
+"""The error for a step that replicas cannot compute as one process does."""
+
+OVERRIDE = 'give the strategy loss_reduction="mean" or "sum"'
+
+
+class UnsupportedStepError(ValueError):
+    """A training, test or prediction step would give another result on several replicas than in one process."""

@@ -1,0 +1,148 @@
+"""The operation behind a tensor, in a graph or executed eagerly, and how to run it again on other inputs."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Protocol
+
+import tensorflow as tf
+from tensorflow.python.eager import context, execute
+from tensorflow.python.framework import op_def_registry, ops
+
+from tfdist.dataflow.dependence import Dependence
+
+_LABEL = "tfdist_dependence"
+_CUSTOM_GRADIENT_DEPTH = 8  # frames between `tf.custom_gradient` and the callback
+
+
+class Operation(Protocol):
+    """What the analysis reads of a `tf.Operation`."""
+
+    type: str
+    name: str
+    inputs: Sequence[tf.Tensor]
+    outputs: Sequence[tf.Tensor]
+
+    def get_attr(self, name: str) -> int:
+        """An integer or boolean attribute."""
+
+
+@dataclasses.dataclass(eq=False)
+class EagerOperation:
+    """An operation that ran eagerly; `attrs` has names and values in turns."""
+
+    type: str
+    inputs: Sequence[tf.Tensor]
+    outputs: Sequence[tf.Tensor]
+    attrs: tuple[object, ...]
+    name: str = ""
+
+    def get_attr(self, name: str) -> int:
+        return dict(zip(self.attrs[::2], self.attrs[1::2], strict=True)).get(name) or 0  # type: ignore[return-value]
+
+
+class Recorder:
+    """Remembers the operations that one thread executes eagerly, and keeps their tensors alive."""
+
+    def __init__(self, on_read: Callable[[Operation], None]) -> None:
+        self._producers: dict[int, EagerOperation] = {}
+        self._on_read = on_read
+
+    def producer(self, tensor: tf.Tensor) -> Operation | None:
+        """The operation that made a tensor; None for an eager one that was made from Python values or before recording began."""
+        return tensor.op if tf.is_symbolic_tensor(tensor) else self._producers.get(id(tensor))
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Records in here; `calling_back` must be active too."""
+        context.context().add_op_callback(self._record)
+        try:
+            yield
+        finally:
+            context.context().remove_op_callback(self._record)
+            self._producers.clear()
+
+    def _record(
+        self,
+        kind: str | bytes,
+        inputs: Sequence[tf.Tensor],
+        attrs: Sequence[object] | None,
+        outputs: Sequence[tf.Tensor],
+        *_: object,
+        **named: object,
+    ) -> None:
+        if named.get("graph") is not None or not outputs:
+            return
+        kind = kind.decode() if isinstance(kind, bytes) else kind
+        if kind == "Identity" and _is_in_custom_gradient():
+            kind = "IdentityN"  # as in a graph, so that it is not run again without its gradient
+        operation = EagerOperation(kind, list(inputs), list(outputs), tuple(attrs or ()))
+        self._producers.update((id(output), operation) for output in outputs)
+        if kind == "ReadVariableOp":
+            self._on_read(operation)
+
+
+@contextlib.contextmanager
+def calling_back() -> Iterator[None]:
+    """Makes operations that miss TensorFlow's fast path call recorders too. It is process-wide, so it spans all replicas."""
+    before, execute.execute = execute.execute, execute.execute_with_callbacks
+    try:
+        yield
+    finally:
+        execute.execute = before
+
+
+def _is_in_custom_gradient() -> bool:
+    frame = sys._getframe(2)
+    for _ in range(_CUSTOM_GRADIENT_DEPTH):
+        if frame.f_code.co_name == "_eager_mode_decorator" or frame.f_back is None:
+            break
+        frame = frame.f_back
+    return frame.f_code.co_name == "_eager_mode_decorator"
+
+
+def label(tensor: tf.Tensor, dependence: Dependence) -> None:
+    """Declares how a tensor depends on the batch, so that the analysis does not look behind it."""
+    setattr(tensor, _LABEL, dependence)
+
+
+def label_of(tensor: tf.Tensor) -> Dependence | None:
+    """What `label` has declared of a tensor."""
+    return vars(tensor).get(_LABEL)
+
+
+def can_replay(operation: Operation) -> bool:
+    """Whether running an operation again has no side effect, and gives the same gradient."""
+    definition = op_def_registry.get(operation.type)
+    if definition is None or definition.is_stateful or operation.type == "IdentityN" or "PyFunc" in operation.type:
+        return False
+    return not any("func" in attr.type for attr in definition.attr)
+
+
+def replay(operation: Operation, inputs: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+    """The outputs of an operation on other inputs of the same shapes; active tapes record it."""
+    if isinstance(operation, EagerOperation):
+        attrs = operation.attrs
+        given = [item for pair in zip(attrs[::2], attrs[1::2], strict=True) if pair[1] is not None for item in pair]
+        outputs = execute.execute(operation.type.encode(), len(operation.outputs), list(inputs), tuple(given), context.context())
+        execute.record_gradient(operation.type, list(inputs), attrs, outputs)
+        return list(outputs)
+    source: tf.Operation = operation
+    dtypes = [output.dtype for output in source.outputs]
+    copy = tf.compat.v1.get_default_graph()._create_op_internal(source.type, list(inputs), dtypes, attrs=dict(source.node_def.attr))
+    for output, original in zip(copy.outputs, source.outputs, strict=True):
+        output.set_shape(original.shape)
+    attrs = tuple(item for attr in source.op_def.attr for item in (attr.name, source.get_attr(attr.name)))
+    execute.record_gradient(source.type, list(copy.inputs), attrs, copy.outputs)
+    return list(copy.outputs)
+
+
+def for_any_batch_size(function: Callable[..., object], samples: Sequence[tf.Tensor]) -> tf.types.experimental.PolymorphicFunction:
+    """A `tf.function` of tensors like `samples`, which does not know the length of their first axis."""
+    signature = [tf.TensorSpec([None, *tensor.shape[1:]], tensor.dtype) for tensor in samples]
+    # TensorFlow counts how often the functions of one code object are traced, and would warn of retracing.
+    function.__code__ = function.__code__.replace(co_name=f"{function.__name__}_{ops.uid()}")
+    return tf.function(function, input_signature=signature, autograph=False)

@@ -1,0 +1,100 @@
+"""Where the analysis of a step begins: constants, captured tensors, the arguments of functions, and variables."""
+
+from __future__ import annotations
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import label, label_of, Operation, Recorder
+from tfdist.inputs.functions import called_graphs
+
+_STATE = Dependence(is_state=True)
+
+
+class Sources:
+    """What is known of a step's tensors without following operations.
+
+    Attributes:
+        recorder: Records the step if it runs eagerly.
+        reads_metrics: Whether a metric's state is taken for the partial sum that it is; else it is left alone.
+    """
+
+    def __init__(self) -> None:
+        self.recorder = Recorder(self._note_read)
+        self.reads_metrics = True
+        self._written: dict[int, Dependence] = {}
+        self._captures: dict[tf.Graph, dict[int, tf.Tensor]] = {}
+
+    def producer(self, tensor: tf.Tensor) -> Operation | None:
+        return self.recorder.producer(tensor)
+
+    def captured(self, tensor: tf.Tensor) -> tf.Tensor | None:
+        """The outer tensor that a placeholder or constant of a function's graph stands for, if any."""
+        graph = tensor.graph
+        known = self._captures.get(graph, {})
+        if id(tensor) not in known and len(known) != len(getattr(graph, "internal_captures", ())):
+            known = self._captures[graph] = {id(inner): outer for outer, inner in graph.captures}
+        outer = known.get(id(tensor))
+        return outer if isinstance(outer, tf.Tensor) else None
+
+    def of_leaf(self, tensor: tf.Tensor, operation: Operation | None) -> Dependence:
+        """The dependence of a constant, an argument, or the value of a variable."""
+        if operation is not None and operation.type == "ReadVariableOp":
+            handle = self.handle(operation.inputs[0])
+            if self.reads_metrics and is_metric_state(handle):
+                return Dependence(Form.PARTIAL, degree=1)
+            return self._written.get(id(handle), _STATE) if tf.is_symbolic_tensor(tensor) else _STATE
+        if operation is not None and operation.type == "Placeholder":
+            # An argument of a function that is being traced: its caller is not known yet.
+            is_batch = tensor.shape.rank is None or (tensor.shape.rank > 0 and tensor.shape[0] is None)
+            return Dependence(Form.SAMPLES, is_certain=False) if is_batch and tensor.dtype != tf.resource else Dependence()
+        is_number = tensor.shape.num_elements() == 1 and (tensor.dtype.is_floating or tensor.dtype.is_integer)
+        return Dependence(is_constant=True, is_zero=is_number and not np.any(tf.get_static_value(tensor)))
+
+    def handle(self, tensor: tf.Tensor) -> tf.Tensor:
+        """The eager handle of a variable, given the one of a graph."""
+        while tf.is_symbolic_tensor(tensor) and (outer := self.captured(tensor)) is not None:
+            tensor = outer
+        return tensor
+
+    def note_write(self, handle: tf.Tensor, dependence: Dependence) -> None:
+        """From now on, this replica's copy of a variable holds something of its own samples."""
+        before, graph = (self._written.get(id(handle), _STATE), tf.compat.v1.get_default_graph())
+        while not tf.executing_eagerly() and hasattr(graph, "outer_graph"):
+            inner = graph.function_captures.by_val_internal.get(id(handle))
+            for operation in () if inner is None else inner.consumers():
+                if operation.type == "ReadVariableOp" and label_of(operation.outputs[0]) is None:
+                    label(operation.outputs[0], before)
+            graph = graph.outer_graph
+        self._written[id(handle)] = dependence
+
+    def _note_read(self, operation: Operation) -> None:
+        if (dependence := self._written.get(id(operation.inputs[0]))) is not None:
+            label(operation.outputs[0], dependence)
+
+    @staticmethod
+    def called_graphs(operation: Operation) -> list[tf.Graph]:
+        """The graphs that compute an operation's outputs: those of its branches, or the body of its loop; empty if not known."""
+        graphs = called_graphs(operation) if isinstance(operation, tf.Operation) else []
+        graphs = graphs[1:] if "While" in operation.type else graphs
+        is_known = all(graph is not None and len(graph.outputs) >= len(operation.outputs) for graph in graphs)
+        return graphs if is_known else []
+
+    @staticmethod
+    def is_gradient(operation: Operation) -> bool:
+        """Whether an operation is part of a backward pass."""
+        return "gradient_tape/" in operation.name or "gradients/" in operation.name
+
+    @staticmethod
+    def is_bookkeeping(operation: Operation) -> bool:
+        """Whether TensorFlow made an operation to lay out a ragged or repeated tensor."""
+        return any(scope in operation.name for scope in ("Repeat", "Ragged", "bincount"))
+
+
+def is_metric_state(handle: tf.Tensor) -> bool:
+    """Whether a handle is one replica's copy of a variable that is summed over replicas when it is read."""
+    container = getattr(handle, "_distributed_container", None)
+    variable = container and container()
+    is_on_read = getattr(variable, "synchronization", None) == tf.VariableSynchronization.ON_READ
+    return is_on_read and variable.aggregation == tf.VariableAggregation.SUM  # type: ignore[union-attr]
