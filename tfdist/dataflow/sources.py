@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import tensorflow as tf
 
@@ -9,6 +11,7 @@ from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label, label_of, Operation, Recorder
 from tfdist.inputs.functions import called_graphs
 
+_BACKWARD = re.compile(r"(^|/)(gradient_tape|gradients(_\d+)?)/")
 _STATE = Dependence(is_state=True)
 
 
@@ -84,7 +87,7 @@ class Sources:
     @staticmethod
     def is_gradient(operation: Operation) -> bool:
         """Whether an operation is part of a backward pass."""
-        return "gradient_tape/" in operation.name or "gradients/" in operation.name
+        return bool(_BACKWARD.search(operation.name))
 
     @staticmethod
     def is_bookkeeping(operation: Operation) -> bool:

@@ -119,7 +119,8 @@ def _distributing(original: Update) -> Update:
 def _update(metric: keras.metrics.Metric, update: Update, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
     current, is_builtin = corrector(), _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
-        if current is not None:
+        # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken for the replica's part.
+        if current is not None and (isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()):
             args, kwargs = _parts(current, metric, *args, **kwargs), {}
         with using(None):
             return update(*args, **kwargs)

@@ -1,0 +1,163 @@
+"""How one operation passes on its inputs' dependence on the batch, and which inputs must first become those of one process."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import tensorflow as tf
+
+from tfdist.dataflow import axes, linear, sizes
+from tfdist.dataflow.conversions import multiply, Value
+from tfdist.dataflow.dependence import common_constants, Dependence, Form, REDUCED, unknown
+from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
+from tfdist.dataflow.operations import Operation
+
+if TYPE_CHECKING:
+    from tfdist.dataflow.analysis import Analysis
+
+_RANDOM = ("Random", "TruncatedNormal", "Multinomial")
+_FORMS = {axes.Effect.MAXIMUM: Form.MAXIMUM, axes.Effect.MINIMUM: Form.MINIMUM}
+
+
+class Propagation:
+    """The rule for an operation that calls no function, within an analysis that converts values for it."""
+
+    def __init__(self, analysis: Analysis) -> None:
+        self._analysis = analysis
+
+    def apply(self, operation: Operation, inputs: list[Value], index: int) -> Value:
+        """One output of an operation, given its resolved inputs."""
+        inputs = self._prepare(operation, inputs)
+        inputs, scale = self._linearize(operation, inputs)
+        given = [each.dependence for each in inputs]
+        value = Value(
+            self._analysis.output(operation, inputs, index),
+            scale.but(
+                is_constant=bool(given) and all(each.is_constant for each in given) and not _is_random(operation),
+                is_state=operation.type in ("Cast", "Identity") and given[0].is_state,
+                is_random=_is_random(operation) or any(each.is_random for each in given),
+                doubt=next((each.doubt for each in given if each.doubt), ""),
+            ),
+        )
+        if any(each.form in (Form.SAMPLES, Form.SIZE) for each in given):
+            return self._along_batch(operation, inputs, value, index)
+        is_partial = any(each.form is Form.PARTIAL for each in given)
+        return Value(value.tensor, value.dependence.but(form=Form.PARTIAL)) if is_partial else value
+
+    def _prepare(self, operation: Operation, inputs: list[Value]) -> list[Value]:
+        """Leaves no input whose form the operation cannot pass on."""
+        forms = {each.dependence.form for each in inputs}
+        is_numeric = operation.type in axes.ELEMENTWISE
+        if Form.SAMPLES in forms or (Form.SIZE in forms and not is_numeric):
+            return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
+        is_comparison = Form.SIZE in forms and operation.outputs[0].dtype.is_bool
+        prepared = []
+        for value in inputs:
+            if value.dependence.form is Form.SIZE:
+                number = unknown("it compares the local batch size") if is_comparison else sizes.as_number(value.dependence)
+                value = Value(value.tensor, number)
+            elif value.dependence.form in _FORMS.values():
+                value = self._analysis.exact(value)
+            prepared.append(value)
+        return prepared
+
+    def _beside_samples(self, operation: Operation, original: tf.Tensor, value: Value) -> Value:
+        """An input of an operation whose result has a batch axis, or reduces one."""
+        dependence, is_numeric = value.dependence, operation.type in axes.ELEMENTWISE
+        if dependence.form is Form.SIZE and is_numeric:
+            return Value(value.tensor, Dependence())  # arithmetic on positions within the replica's samples
+        is_changed = value.tensor is not original and not self._analysis.is_inlining
+        if dependence.form in (Form.SAMPLES, Form.SIZE) or not (is_changed or dependence.form in REDUCED):
+            return value
+        is_float = original.dtype.is_floating
+        if dependence.doubt or self._analysis.keeps_statistics_local:
+            return Value(
+                value.tensor if self._analysis.is_inlining else original, Dependence(doubt=dependence.doubt if is_float else "")
+            )
+        if not is_float and not is_numeric:
+            # Shapes and indices must fit the replica's own samples.
+            if is_changed or dependence.form is Form.MAXIMUM:
+                self._analysis.warn(
+                    "a shape or an index in it is computed from all samples of the batch, such as the longest length"
+                )
+            return Value(value.tensor if self._analysis.is_inlining else original, Dependence())
+        self._analysis.has_used_statistics = True
+        return self._analysis.exact(value)
+
+    def _linearize(self, operation: Operation, inputs: list[Value]) -> tuple[list[Value], Dependence]:
+        """Makes the inputs exact that the operation is not linear in; also returns the degree and factor of its result."""
+        if operation.type in linear.PRODUCTS | linear.QUOTIENTS:
+            partial = [place for place, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL]
+            is_quotient = operation.type in linear.QUOTIENTS
+            # The largest stays local, so that the least is sent.
+            kept = 0 if is_quotient else max(partial, key=lambda place: inputs[place].tensor.shape.num_elements() or 0, default=0)
+            inputs = [self._argument(each) if place in partial and place != kept else each for place, each in enumerate(inputs)]
+            return inputs, linear.product(operation, [each.dependence for each in inputs])
+        places = linear.terms_of(operation)
+        inputs = [each if place in places else self._argument(each) for place, each in enumerate(inputs)]
+        terms = [place for place in places if not inputs[place].dependence.is_zero]
+        if len({inputs[place].dependence.scale for place in terms}) > 1:
+            is_local = operation.outputs[0].dtype.is_floating and all(each.dependence.form is not Form.SAMPLES for each in inputs)
+            common = self._analysis.conversions.step_degree if self._analysis.conversions is not None and is_local else 0
+            for place in terms:
+                inputs[place] = self._analysis.rescale(inputs[place], common) if is_local else self._argument(inputs[place])
+        found = [inputs[place].dependence for place in terms]
+        if not found:
+            return inputs, Dependence(is_zero=bool(places))
+        variable = [each for each in found if not each.is_constant] or found
+        degree, factor = found[0].scale if len(found) > 1 else (found[0].degree, found[0].factor)
+        return inputs, Dependence(degree=degree, factor=factor, constants=common_constants(variable), summed=variable[0].summed)
+
+    def _argument(self, value: Value) -> Value:
+        """The argument of a function that is not linear. The number of replicas, as in `sqrt(replicas)`, is meant as it is."""
+        if value.dependence.form is Form.SIZE:
+            return value
+        if value.dependence.is_invariant or value.dependence.doubt:
+            return Value(value.tensor, value.dependence.but(degree=0, factor=1, constants=None))
+        return self._analysis.exact(value)
+
+    def _along_batch(self, operation: Operation, inputs: list[Value], value: Value, index: int) -> Value:
+        given, result = [each.dependence for each in inputs], value.dependence
+        flow = axes.follow(operation, given, index)
+        batched = [each for each in given if each.form is Form.SAMPLES]
+        self._analysis.has_guessed |= bool(batched) and not axes.has_rule(operation)
+        is_certain = flow.is_certain and all(each.is_certain for each in batched)
+        is_regular = all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
+        if flow.effect is axes.Effect.COMPARED:
+            self._refuse_comparison(operation, is_certain=is_certain and is_regular)
+            return Value(value.tensor, result.but(form=Form.SAMPLES, is_certain=False))
+        if flow.effect is axes.Effect.KEPT:
+            shape = operation.outputs[index].shape
+            is_certain |= bool(shape.rank) and [axis for axis, length in enumerate(shape) if length is None] == [flow.axis]
+            return Value(value.tensor, result.but(form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular))
+        if flow.effect is axes.Effect.UNKNOWN:
+            return Value(value.tensor, unknown(f"it is not known what {operation.type} makes of the samples of a batch"))
+        if flow.effect in _FORMS:
+            is_bookkeeping = not value.tensor.dtype.is_floating and self._analysis.sources.is_bookkeeping(operation)
+            return Value(value.tensor, Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]))
+        result = result.but(form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements())
+        if flow.effect is axes.Effect.SUMMED:
+            return Value(value.tensor, result.but(degree=result.degree + 1))
+        if is_regular or not value.tensor.dtype.is_floating:
+            return Value(value.tensor, result)
+        # A mean over what a mask has left: each replica counts by how many values it has.
+        count = Value(tf.cast(tf.size(inputs[0].tensor), tf.float32), Dependence(Form.PARTIAL, degree=1))
+        weight = tf.math.divide_no_nan(count.tensor, self._analysis.exact(count).tensor)
+        return Value(multiply(value.tensor, weight), result.but(degree=result.degree + 1, constants=None))
+
+    def _refuse_comparison(self, operation: Operation, *, is_certain: bool) -> None:
+        if not is_certain:
+            self._analysis.warn(
+                f"{operation.type} may combine different samples of a batch, of which each replica sees only its own"
+            )
+            return
+        raise UnsupportedStepError(
+            "The step compares samples of a batch with each other, and each replica sees only its own. Compare them in a "
+            "keras.losses.Loss, which is given the global batch, or first collect them with "
+            f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}. Received: "
+            f"{operation.type} {operation.name!r} of inputs with the shapes {[tuple(each.shape) for each in operation.inputs]}."
+        )
+
+
+def _is_random(operation: Operation) -> bool:
+    return any(word in operation.type for word in _RANDOM)
