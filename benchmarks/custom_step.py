@@ -3,7 +3,8 @@
     python benchmarks/custom_step.py
 
 Trains the same custom step on two ranks with the analysis, and with the gradient scale given by `loss_reduction`, alternating in one
-run. Prints the ratio of the step times, and the time of the first epoch, which traces. Writes benchmarks/results/custom_step.json.
+run. Prints the ratio of the step times, and the time of the first epoch, which traces.
+Writes benchmarks/results/custom_step.json.
 """
 
 import statistics
@@ -24,9 +25,7 @@ def main() -> None:
         ratios = found["ratios"]
         low, middle, high = statistics.quantiles(ratios, n=4)
         first = ", ".join(f"{side} {seconds:.1f} s" for side, seconds in found["first_epoch_s"].items())
-        print(
-            f"{loss}: {middle:.3f} x the step with loss_reduction={loss!r} (quartiles {low:.3f} to {high:.3f}); first epoch: {first}"
-        )
+        print(f"{loss}: {middle:.3f} x loss_reduction={loss!r} (quartiles {low:.3f} to {high:.3f}); first epoch: {first}")
     common.write("custom_step", results)
 
 

@@ -87,7 +87,7 @@ GRAPH_LOSSES = {"nested_function": lambda y, p, layer: masked_mean(y, p)}
 # Each takes the gradients and the labels.
 CHANGES = {
     "clipped": lambda gradients, y: tf.clip_by_global_norm(gradients, 0.1)[0],
-    "normalized": lambda gradients, y: [each / (tf.norm(each) + 0.1) for each in gradients],
+    "normalized": lambda gradients, y: [each / (tf.norm(tf.reshape(each, [-1])) + 0.1) for each in gradients],
     "over_count": lambda gradients, y: [tf.math.divide_no_nan(each, count(y)) for each in gradients],
     "summed_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce("SUM", gradients),
     "averaged_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce("MEAN", gradients),

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.steps import assert_as_one_process, errors, X, Y
+from tests.steps import assert_as_one_process, errors, logged, X, Y
 from tests.training import dense
 from tfdist.dataflow.errors import UnsupportedStepError
 
@@ -31,9 +31,10 @@ class Sometimes(keras.Sequential):
             self.optimizer.apply_gradients(zip([total.read_value() for total in sums], self.trainable_weights, strict=True))
             for total in sums:
                 total.assign(tf.zeros_like(total))
+            return 1.0
 
-        tf.cond(is_due(steps.assign_add(1), loss), update, lambda: None)
-        return {"cost": loss}
+        state = {"step": steps.assign_add(1), "loss": loss, "samples": tf.shape(data[0])[0], "gradient": gradient}
+        return {"cost": loss, "updated": tf.cond(is_due(**state), update, lambda: 0.0)}
 
 
 def train(is_due):
@@ -44,7 +45,7 @@ def train(is_due):
     return history | {"kernel": model.get_weights()[0]}
 
 
-def every_other(step, loss):
+def every_other(step, **_):
     return step % 2 == 0
 
 
@@ -52,9 +53,15 @@ def every_other(step, loss):
 def test_with_one_device_in_each_process():
     strategy = tfdist.HierarchicalStrategy()
     assert_as_one_process(strategy, "every other step", lambda: train(every_other))
-    assert_as_one_process(strategy, "by the loss", lambda: train(lambda step, loss: loss > 3.0))
+
+    def by_the_batch(step, loss, samples, gradient):
+        return (loss > 3.0) & (samples > 3) & tf.reduce_all(tf.math.is_finite(gradient))
+
+    with logged() as warnings:
+        assert_as_one_process(strategy, "by the batch", lambda: train(by_the_batch))
+    assert not warnings
     with strategy.scope(), pytest.raises(tf.errors.InvalidArgumentError, match="same branch"):
-        train(lambda step, loss: step % 2 == strategy.rank)
+        train(lambda step, **_: step % 2 == strategy.rank)
 
 
 @on_ranks(Layout(1, 2))

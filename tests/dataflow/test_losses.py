@@ -68,6 +68,12 @@ def test_what_cannot_be_decided_keeps_its_scale_and_warns():
         assert "loss_reduction" in warnings[0]
 
 
+@on_ranks(Layout(1, 2))
+def test_a_division_by_the_length_of_one_sample():
+    losses = {"by_length": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / len(y)}
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "length", lambda: train_heads(losses, samples=3, run_eagerly=True))
+
+
 def contrastive(y, p, layer):
     return tf.reduce_mean(tf.reduce_logsumexp(tf.matmul(p, y, transpose_b=True), 1))
 

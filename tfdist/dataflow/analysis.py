@@ -51,6 +51,8 @@ class Analysis:
         self._rebuilt: dict[int, tuple[tf.Tensor, Value]] = {}
         self._totals: dict[int, tuple[tf.Tensor, Value]] = {}
         self._groups: dict[int, Sequence[tf.Tensor]] = {}
+        self._derived: dict[int, tf.Tensor] = {}
+        self._unavailable: set[int] = set()
         self.is_inlining = False
 
     def group(self, tensors: Sequence[tf.Tensor]) -> None:
@@ -86,7 +88,11 @@ class Analysis:
                 if missing := [each for each in needed if self._known(each) is None]:
                     stack += missing
                     continue
-                self._store(top, self._compute(top, [self._known(each) or Value(each, Dependence()) for each in needed]))
+                value = self._compute(top, [self._known(each) or Value(each, Dependence()) for each in needed])
+                self._store(top, value)
+                gradients = (each if id(each) in self._groups else self._derived.get(id(each)) for each in needed)
+                if value.tensor is top and value.dependence.form is Form.PARTIAL:
+                    self._derived.update((id(top), each) for each in gradients if each is not None)
             stack.pop()
         return self._known(tensor) or Value(tensor, Dependence())
 
@@ -103,6 +109,12 @@ class Analysis:
             raise CannotConvertError
         if dependence.form in (Form.MAXIMUM, Form.MINIMUM):
             return self.conversions.extremum(value)
+        if (gradient := self._derived.get(id(value.tensor))) is not None:
+            # All gradients are all-reduced at once, and what was made of them is made again, the same on all replicas.
+            self.exact(self.resolve(gradient))
+            for key in [key for key, source in self._derived.items() if id(source) in self._totals]:
+                del self._derived[key], self._unchanged[key]
+            return self.exact(self.resolve(value.tensor))
         if id(value.tensor) not in self._totals:
             group = [Value(each, label_of(each) or dependence) for each in self._groups.get(id(value.tensor), [])] or [value]
             totals = zip(group, self.conversions.totals(group), strict=True)
@@ -135,7 +147,7 @@ class Analysis:
             return ()
         if operation.type in ("Const", "Placeholder"):
             outer = self.sources.captured(tensor)
-            return () if outer is None or self.is_inlining else (outer,)
+            return () if outer is None or self.is_inlining or id(tensor) in self._unavailable else (outer,)
         if operation.type == "IdentityN" and len(operation.inputs) == len(operation.outputs):
             return (operation.inputs[_index(tensor, operation)],)
         # Scalars that steer a branch or loop are left alone: checks and masks would cost an all-reduce for nothing.
@@ -165,6 +177,8 @@ class Analysis:
         return Propagation(self).apply(operation, inputs, index)
 
     def _leaf(self, tensor: tf.Tensor, operation: Operation | None, inputs: list[Value], labelled: Dependence | None) -> Value:
+        if id(tensor) in self._unavailable:
+            raise CannotConvertError
         if self.is_inlining and operation is not None:
             if operation.type != "Const":
                 raise CannotConvertError
@@ -195,19 +209,18 @@ class Analysis:
         is_call = operation.type in _CALLS
         if not graphs or not (is_call or (tensor.shape.is_fully_defined() and tensor.dtype != tf.variant)):
             return None
-        is_changed = any(new.tensor is not old for new, old in zip(inputs, operation.inputs, strict=True))
-        arguments = inputs[1:] if operation.type in _BRANCHES else inputs
+        # What the graphs were given stays as it is, so an argument that had to be rebuilt is of no use to them.
+        pairs = zip(inputs, operation.inputs, strict=True)
+        given = [new.dependence if new.tensor is old else label_of(old) for new, old in pairs]
         try:
-            if is_changed:
-                raise CannotConvertError
-            found = [self._within(graph, arguments, index, is_inlining=False).dependence for graph in graphs]
+            found = [self._within(graph, given[operation.type in _BRANCHES :], index) for graph in graphs]
         except CannotConvertError:
             self.has_used_statistics |= not tensor.shape.is_fully_defined()
             if self.keeps_statistics_local and not tensor.shape.is_fully_defined():
                 return None
             if not is_call or self.conversions is None:
                 raise
-            return self._within(graphs[0], arguments, index, is_inlining=True)
+            return self._inline(graphs[0], inputs, index)
         found = [each for each in found if not each.is_zero] or found
         dependent = [each for each in found if not each.is_invariant] or found
         if len({each.scale for each in found}) > 1 or len({each.form for each in dependent}) > 1:
@@ -216,15 +229,24 @@ class Analysis:
             return Value(tensor, dependent[0].but(form=Form.PARTIAL, doubt="each replica chooses a branch by its own samples"))
         return Value(tensor, dependent[0].but(is_constant=False, is_zero=False))
 
-    def _within(self, graph: tf.Graph, arguments: list[Value], index: int, *, is_inlining: bool) -> Value:
-        inner = Analysis(self.sources, self.warn, self.conversions if is_inlining else None)
-        inner.is_inlining = is_inlining
-        for placeholder, value in zip(graph.inputs, arguments, strict=False):
-            inner._store(placeholder, value if is_inlining else Value(placeholder, value.dependence))
+    def _within(self, graph: tf.Graph, arguments: list[Dependence | None], index: int) -> Dependence:
+        inner = Analysis(self.sources, self.warn)
+        for placeholder, dependence in zip(graph.inputs, arguments, strict=False):
+            if dependence is None:
+                inner._unavailable.add(id(placeholder))
+            else:
+                inner._store(placeholder, Value(placeholder, dependence))
         try:
-            return inner.resolve(graph.outputs[index])
+            return inner.resolve(graph.outputs[index]).dependence
         finally:
             self.has_guessed |= inner.has_guessed
+
+    def _inline(self, graph: tf.Graph, arguments: list[Value], index: int) -> Value:
+        inner = Analysis(self.sources, self.warn, self.conversions)
+        inner.is_inlining = True
+        for placeholder, value in zip(graph.inputs, arguments, strict=False):
+            inner._store(placeholder, value)
+        return inner.resolve(graph.outputs[index])
 
     def is_invariant(self, tensor: tf.Tensor) -> bool:
         """Whether a tensor does not depend on the batch; nothing is rebuilt to find out."""

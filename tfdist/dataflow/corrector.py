@@ -148,7 +148,7 @@ class Corrector:
             value = Value(value.tensor, self.conversions.settle(value.dependence.as_term(), is_loss=is_scaled))
             if is_scaled:
                 self.replica.log(
-                    "rebuilt from terms that reduce the batch differently" if is_rebuilt else value.dependence.describe()
+                    "neither a plain mean nor a plain sum over the samples" if is_rebuilt else value.dependence.describe()
                 )
             # A nested `tf.function` is cached, and cannot see the share of later steps: its gradients are scaled outside.
             if (is_scaled or is_rebuilt) and self.replica.can_scale():

@@ -39,7 +39,7 @@ def product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
     for tensor, each, power in zip(operation.inputs, inputs, powers, strict=True):
         found = {_number(tensor)} if each.is_constant and tensor.shape.rank == 0 else each.constants
         if found is not None:
-            constants = (constants or set()) | {number**power for number in found if number not in (0, 1)}
+            constants = (constants or set()) | {number**power if number else math.nan for number in found}
     return Dependence(
         degree=sum(each.degree * power for each, power in zip(inputs, powers, strict=True)),
         factor=math.prod(each.factor**power for each, power in zip(inputs, powers, strict=True)),

@@ -50,12 +50,10 @@ class Propagation:
         is_numeric = operation.type in axes.ELEMENTWISE
         if Form.SAMPLES in forms or (Form.SIZE in forms and not is_numeric):
             return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
-        is_comparison = Form.SIZE in forms and operation.outputs[0].dtype.is_bool
         prepared = []
         for value in inputs:
             if value.dependence.form is Form.SIZE:
-                number = unknown("it compares the local batch size") if is_comparison else sizes.as_number(value.dependence)
-                value = Value(value.tensor, number)
+                value = Value(value.tensor, sizes.as_number(value.dependence))
             elif value.dependence.form in _FORMS.values():
                 value = self._analysis.exact(value)
             prepared.append(value)

@@ -26,6 +26,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.balance import stage_starts
 from tfdist.pipeline.checks import check_model, check_optimizer, check_same_number, check_stages, check_strategy
 from tfdist.pipeline.cut import cut
+from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.microbatch_engine import MicrobatchEngine, PLANS
 from tfdist.pipeline.round_engine import RoundEngine
 from tfdist.pipeline.stages import Stages
@@ -117,6 +118,8 @@ class PipelineModel(keras.Model):
             )
         self.microbatches = microbatches or len(places)
         calls = layer_calls(model)
+        if ranks_of(strategy).rank == 0 and ((schedule in PLANS and self.microbatches > 1) or ranks_of(strategy).size > 1):
+            warn_of_batch_dependence(model)
         # The first rank's cut is that of all: measured times differ, and others that measure would slow it down.
         measures = balance != "time" or ranks_of(strategy).rank == 0
         measured = json.dumps(stage_starts(model, len(places), balance if measures else "parameters"))

@@ -16,6 +16,8 @@ from tensorflow.python.ops import cond_v2
 
 from tfdist._keras.losses.replicas import corrector, in_replica, ranks
 from tfdist.dataflow.corrector import Corrector
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.operations import label
 
 _thread = threading.local()
 
@@ -66,6 +68,7 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
             try:
                 with condition.predicate.graph.as_default():
                     condition.predicate.op._update_input(0, _agreed(condition.predicate.op.inputs[0], condition.corrector))
+                label(condition.predicate, Dependence())
             finally:
                 _thread.conditions = conditions
     return True

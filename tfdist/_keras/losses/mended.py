@@ -281,7 +281,8 @@ def _mend_average_loss() -> None:
             return found
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
-        total = original(per_example_loss, sample_weight, 1)
+        label(one := tf.constant(1), Dependence())  # no factor of the user's
+        total = original(per_example_loss, sample_weight, one)
         share = tf.cast(1.0 if ranks().averages else ranks().share_of_batch(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
         if (

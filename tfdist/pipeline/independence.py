@@ -1,0 +1,59 @@
+"""Whether a model treats each sample for itself, as it must to be given a batch in parts."""
+
+from __future__ import annotations
+
+import logging
+
+import tensorflow as tf
+
+from tfdist._keras.running.user_code import has_user_code
+from tfdist._keras.version import keras
+from tfdist.dataflow.analysis import Analysis
+from tfdist.dataflow.conversions import CannotConvertError
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.errors import UnsupportedStepError
+from tfdist.dataflow.operations import for_any_batch_size, label
+from tfdist.dataflow.sources import Sources
+
+_log = logging.getLogger(__name__)
+
+
+def warn_of_batch_dependence(model: keras.Model) -> None:
+    """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be meant."""
+    if reason := _padding(model) or (has_user_code(model) and _traced(model)):
+        _log.warning(
+            "A pipeline gives layers a part of the batch at a time, so %s may train unlike the plain model: %s.", model.name, reason
+        )
+
+
+def _padding(model: keras.Model) -> str:
+    for layer in model._flatten_layers():
+        config = layer.get_config() if isinstance(layer, keras.layers.TextVectorization) else {}
+        if config.get("output_mode") == "int" and config["output_sequence_length"] is None and not config["ragged"]:
+            return f"{layer.name} pads to the longest text; give it an output_sequence_length"
+    return ""
+
+
+def _traced(model: keras.Model) -> str:
+    """Traces inference, in which batch normalization does not look across the batch."""
+    found: list[str] = []
+
+    def forward(*inputs: tf.Tensor) -> None:
+        for tensor in inputs:
+            label(tensor, Dependence(Form.SAMPLES))
+        outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(model.input, inputs), training=False))
+        analysis = Analysis(Sources(), found.append)
+        for output in outputs:
+            analysis.resolve(output)
+        if any(
+            analysis.resolve(loss).dependence.degree for loss in model.losses if isinstance(loss, tf.Tensor) and not loss.shape.rank
+        ):
+            found.append("a layer adds a sum over the samples to the loss")
+
+    try:
+        for_any_batch_size(forward, tf.nest.flatten(model.input)).get_concrete_function()
+    except (CannotConvertError, UnsupportedStepError):
+        return "a layer combines different samples of a batch"
+    except Exception:  # the user's layers may need a known batch size, or inputs that are not dense
+        _log.debug("The model cannot be traced for any batch size.", exc_info=True)
+    return found[0] if found else ""
