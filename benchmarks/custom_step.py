@@ -2,8 +2,8 @@
 
     python benchmarks/custom_step.py
 
-Trains the same custom step on two ranks with the analysis, and with the gradient scale given by `loss_reduction`, alternating in one
-run. Prints the ratio of the step times, and the time of the first epoch, which traces.
+Trains the same custom step on two ranks with the analysis, and with the gradient scale given by `loss_reduction`, alternating in
+one run. Prints the ratio of the step times, and the time of the first epoch, which traces.
 Writes benchmarks/results/custom_step.json.
 """
 

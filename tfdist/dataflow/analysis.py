@@ -21,7 +21,7 @@ from tfdist.dataflow import sizes
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, Value
 from tfdist.dataflow.dependence import Dependence, Form, unknown
 from tfdist.dataflow.errors import UnsupportedStepError
-from tfdist.dataflow.operations import can_replay, label_of, Operation, replay
+from tfdist.dataflow.operations import as_recorded, can_replay, label_of, Operation, replay
 from tfdist.dataflow.propagation import Propagation
 from tfdist.dataflow.sources import Sources
 
@@ -151,8 +151,9 @@ class Analysis:
         if operation.type == "IdentityN" and len(operation.inputs) == len(operation.outputs):
             return (operation.inputs[_index(tensor, operation)],)
         # Scalars that steer a branch or loop are left alone: checks and masks would cost an all-reduce for nothing.
-        is_steered = operation.type in _BRANCHES + _LOOPS
-        return [each for each in operation.inputs if not (is_steered and _is_control(each))]
+        if operation.type in _BRANCHES:
+            return operation.inputs[1:]
+        return [each for each in operation.inputs if not (operation.type in _LOOPS and _is_control(each))]
 
     # One operation -----------------------------------------------------------------------------------------------------------
 
@@ -199,7 +200,8 @@ class Analysis:
             return operation.outputs[index]
         if not can_replay(operation):
             raise CannotConvertError
-        return replay(operation, tensors)[index]
+        output = replay(operation, tensors)[index]
+        return output if self.is_inlining else as_recorded(output, operation.outputs[index])
 
     # Functions, branches and loops -------------------------------------------------------------------------------------------
 
@@ -211,8 +213,10 @@ class Analysis:
             return None
         # What the graphs were given stays as it is, so an argument that had to be rebuilt is of no use to them.
         pairs = zip(inputs, operation.inputs, strict=True)
-        given = [new.dependence if new.tensor is old else label_of(old) for new, old in pairs]
+        given = [new.dependence if new.tensor is old else self.peek(old) for new, old in pairs]
         try:
+            if operation.type in _LOOPS:
+                given = self._carried(graphs[0], given)
             found = [self._within(graph, given[operation.type in _BRANCHES :], index) for graph in graphs]
         except CannotConvertError:
             self.has_used_statistics |= not tensor.shape.is_fully_defined()
@@ -226,8 +230,22 @@ class Analysis:
         if len({each.scale for each in found}) > 1 or len({each.form for each in dependent}) > 1:
             return Value(tensor, unknown("its branches reduce the batch in different ways"))
         if operation.type in _BRANCHES and not self.is_invariant(operation.inputs[0]):
-            return Value(tensor, dependent[0].but(form=Form.PARTIAL, doubt="each replica chooses a branch by its own samples"))
+            return Value(
+                tensor, dependent[0].but(form=Form.PARTIAL, degree=0, doubt="each replica chooses a branch by its own samples")
+            )
         return Value(tensor, dependent[0].but(is_constant=False, is_zero=False))
+
+    def _carried(self, body: tf.Graph, given: list[Dependence | None]) -> list[Dependence | None]:
+        """The arguments of a loop's later iterations, in which a sum may have passed from one variable to another."""
+        places = [place for place, each in enumerate(body.outputs) if each.dtype.is_floating and each.shape.rank == 0]
+        for _ in places:
+            before, given = (
+                given,
+                [self._within(body, given, place) if place in places else each for place, each in enumerate(given)],
+            )
+            if given == before:
+                break
+        return given
 
     def _within(self, graph: tf.Graph, arguments: list[Dependence | None], index: int) -> Dependence:
         inner = Analysis(self.sources, self.warn)
@@ -248,12 +266,17 @@ class Analysis:
             inner._store(placeholder, value)
         return inner.resolve(graph.outputs[index])
 
-    def is_invariant(self, tensor: tf.Tensor) -> bool:
-        """Whether a tensor does not depend on the batch; nothing is rebuilt to find out."""
+    def peek(self, tensor: tf.Tensor) -> Dependence | None:
+        """The dependence of a tensor as it is; None if it has none that replicas could combine. Nothing is rebuilt."""
         try:
-            return Analysis(self.sources, lambda reason: None).resolve(tensor).dependence.is_invariant
+            return Analysis(self.sources, lambda reason: None).resolve(tensor).dependence
         except (CannotConvertError, UnsupportedStepError):
-            return False
+            return None
+
+    def is_invariant(self, tensor: tf.Tensor) -> bool:
+        """Whether a tensor does not depend on the batch."""
+        dependence = self.peek(tensor)
+        return dependence is not None and dependence.is_invariant
 
 
 def _of_shapes(operation: Operation, inputs: list[Dependence], index: int) -> Dependence | None:
@@ -263,7 +286,9 @@ def _of_shapes(operation: Operation, inputs: list[Dependence], index: int) -> De
         return sizes.measure(kind, operation.inputs[index], inputs[index])
     if kind in ("OnesLike", "ZerosLike", "Rank"):
         like = inputs[0] if inputs[0].form is Form.SAMPLES and kind != "Rank" else Dependence()
-        return Dependence(like.form, 0, 1, like.axis, (), like.is_regular, like.is_certain, is_zero=kind == "ZerosLike")
+        return Dependence(
+            like.form, 0, 1, like.axis, (), like.is_regular, like.is_certain, like.is_stacked, is_zero=kind == "ZerosLike"
+        )
     forms = {each.form for each in inputs}
     if Form.SIZE not in forms or not forms <= {Form.SIZE, Form.SHARED} or not sizes.is_arithmetic(operation, inputs):
         return None

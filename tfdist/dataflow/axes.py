@@ -1,50 +1,18 @@
 """What an operation does to the batch axis of its inputs."""
 
-import enum
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.flow import Batched, Effect, Flow, static_axes
+from tfdist.dataflow.indexing import gather, scatter, SCATTERS, split, strided_slice
 from tfdist.dataflow.operations import Operation
 from tfdist.inputs.ops import table
 
-
-class Effect(enum.Enum):
-    """What becomes of the batch axis."""
-
-    KEPT = enum.auto()
-    SUMMED = enum.auto()
-    AVERAGED = enum.auto()
-    MAXIMUM = enum.auto()
-    MINIMUM = enum.auto()
-    COMPARED = enum.auto()
-    """Each sample's result depends on other samples."""
-    UNKNOWN = enum.auto()
-
-
-class Flow(NamedTuple):
-    """The batch axis of an output; see `Dependence`."""
-
-    effect: Effect
-    axis: int = 0
-    is_certain: bool = True
-    is_regular: bool | None = None
-    """None if it is as regular as the inputs."""
-
-
-class _Batched(NamedTuple):
-    """An input with a batch axis; `rank` is 0 if it is not known."""
-
-    place: int
-    axis: int
-    rank: int
-
-
-Rule = Callable[[Operation, list[_Batched], Sequence[Dependence]], Flow | None]
+Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
 ELEMENTWISE = frozenset(
     [*table.ELEMENTWISE.split(), "BiasAdd", "EnsureShape", "Equal", "NotEqual", "IdentityN", "Lgamma", "Xlog1py"]
 )
@@ -56,7 +24,7 @@ _IRREGULAR = frozenset("DynamicPartition RaggedRange RaggedTensorToSparse String
 def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
     """The batch axis of one output, where some input has such an axis, or holds the batch size."""
     batched = [
-        _Batched(place, each.axis, operation.inputs[place].shape.rank or 0)
+        Batched(place, each.axis, operation.inputs[place].shape.rank or 0)
         for place, each in enumerate(inputs)
         if each.form is Form.SAMPLES
     ]
@@ -86,24 +54,30 @@ def has_rule(operation: Operation) -> bool:
     return operation.type in _RULES
 
 
-def _by_shape(operation: Operation, source: _Batched, index: int) -> Flow:
+def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
     """Looks for a dimension of the output that is as long as the batch axis, or whose length is just as unknown."""
     shape = operation.outputs[index].shape
+    is_list = operation.inputs[source.place].dtype == tf.variant
+    if operation.outputs[index].dtype == tf.variant and "While" in operation.type and not is_list:
+        return Flow(Effect.KEPT, 1, is_certain=False)  # a list with an element for each iteration, which may hold all samples
     if shape.rank is None or operation.outputs[index].dtype == tf.variant:
         return Flow(Effect.KEPT, source.axis, is_certain=False)
     size = operation.inputs[source.place].shape[source.axis] if source.axis < source.rank else None
     candidates = [axis for axis, length in enumerate(shape) if length is None or length == size]
+    if operation.type == "TensorListStack" and source.axis:
+        candidates = [axis for axis in candidates if axis]
     if not candidates:
         return Flow(Effect.KEPT, is_certain=False) if size is not None and shape.rank else Flow(Effect.UNKNOWN)
     axis = source.axis if source.axis in candidates else candidates[0]
-    return Flow(Effect.KEPT, axis, is_certain=len(candidates) == 1 or axis == source.axis == 0)
+    return Flow(Effect.KEPT, axis, is_certain=(size is None and len(candidates) == 1) or axis == source.axis == 0)
 
 
 def _created(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
     """A tensor that is made in the size of the batch, as by `tf.random.normal` or `tf.tile`."""
     size, shape = (next(each for each in inputs if each.form is Form.SIZE), operation.outputs[index].shape)
     if operation.outputs[index].dtype == tf.variant:
-        return Flow(Effect.KEPT, is_certain=False)
+        is_length = operation.type == "TensorListReserve" and inputs[1].form is Form.SIZE
+        return Flow(Effect.KEPT, int(not is_length), is_certain=False)
     if shape.rank == 0:
         return Flow(Effect.UNKNOWN)
     if shape.rank in (None, len(size.degrees)):
@@ -112,18 +86,11 @@ def _created(operation: Operation, inputs: Sequence[Dependence], index: int) -> 
     return Flow(Effect.KEPT, next((axis for axis, length in enumerate(shape) if length is None), 0), False, size.is_regular)
 
 
-def _static_axes(operation: Operation, place: int, rank: int) -> list[int] | None:
-    values = tf.get_static_value(operation.inputs[place])
-    if values is None or (not rank and np.any(values < 0)):
-        return None
-    return [int(axis) + rank if axis < 0 else int(axis) for axis in np.ravel(values)]
-
-
-def _first(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow:
+def _first(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
     return Flow(Effect.KEPT, batched[0].axis)
 
 
-def _broadcast(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow:
+def _broadcast(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
     rank = operation.outputs[0].shape.rank
     if rank is None:
         return Flow(Effect.KEPT, batched[0].axis, is_certain=len(batched) == 1 and batched[0].axis == 0)
@@ -131,11 +98,11 @@ def _broadcast(operation: Operation, batched: list[_Batched], inputs: Sequence[D
     return Flow(Effect.KEPT, axes.pop()) if len(axes) == 1 else Flow(Effect.COMPARED)
 
 
-def _reduce(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _reduce(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     source, reduced = batched[0], _REDUCTIONS.get(operation.type, Effect.UNKNOWN)
     if operation.outputs[0].shape.rank == 0:
         return Flow(reduced)
-    axes = _static_axes(operation, 1, source.rank)
+    axes = static_axes(operation, 1, source.rank)
     if axes is None:
         # Of a tensor of unknown rank, `tf.reduce_sum(x)` takes `tf.range(tf.rank(x))`.
         producer = getattr(operation.inputs[1], "op", None) if tf.is_symbolic_tensor(operation.inputs[1]) else None
@@ -149,9 +116,9 @@ def _reduce(operation: Operation, batched: list[_Batched], inputs: Sequence[Depe
 def _along(axes_at: int | None) -> Rule:
     """The rule of an operation that mixes elements along the axes that an input names, or along the last one."""
 
-    def rule(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+    def rule(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
         source = batched[0]
-        axes = [source.rank - 1] if axes_at is None else _static_axes(operation, axes_at, source.rank)
+        axes = [source.rank - 1] if axes_at is None else static_axes(operation, axes_at, source.rank)
         if axes is None or source.axis not in axes:
             return Flow(Effect.KEPT, source.axis)
         # Integers along the batch axis are bookkeeping, such as the offsets of a ragged tensor.
@@ -160,7 +127,7 @@ def _along(axes_at: int | None) -> Rule:
     return rule
 
 
-def _contract(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _contract(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     ranks = [tensor.shape.rank for tensor in (*operation.inputs, operation.outputs[0])]
     if None in ranks:
         return None
@@ -184,12 +151,12 @@ def _subscripts(spec: str, rank: int) -> list[str]:
     return [*before, *map(str, reversed(range(rank - len(before) - len(after) if dots else 0))), *after]
 
 
-def _transpose(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
-    order = _static_axes(operation, 1, batched[0].rank)
+def _transpose(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+    order = static_axes(operation, 1, batched[0].rank)
     return Flow(Effect.KEPT, order.index(batched[0].axis)) if order and batched[0].axis in order else None
 
 
-def _reshape(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _reshape(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     source, shape = batched[0], operation.outputs[0].shape
     if inputs[1].form is Form.SIZE:
         flow = _created(operation, inputs, 0)
@@ -197,13 +164,16 @@ def _reshape(operation: Operation, batched: list[_Batched], inputs: Sequence[Dep
     given = operation.inputs[0].shape
     if not shape.is_fully_defined() or not given.is_fully_defined() or not shape.rank:
         return Flow(Effect.KEPT) if source.axis == 0 and shape.rank and shape[0] is None else None
+    # The same for any number of samples, even 0 or 1, since all replicas must decide alike.
+    if source.axis == 0 and (given[0] <= 1 or shape[0] != 1):
+        return Flow(Effect.KEPT)
     if given[source.axis] <= 1:
         return None
     before = math.prod(given[: source.axis])
     return Flow(Effect.KEPT, next((axis for axis in range(shape.rank) if math.prod(shape[: axis + 1]) > before), 0))
 
 
-def _insert(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _insert(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     source = batched[0]
     new = tf.get_static_value(operation.inputs[1]) if operation.type == "ExpandDims" else operation.get_attr("axis")
     if operation.type == "OneHot" and new in (0, -1):  # eagerly, the default of -1 is not reported
@@ -213,7 +183,7 @@ def _insert(operation: Operation, batched: list[_Batched], inputs: Sequence[Depe
     return Flow(Effect.KEPT, source.axis + (int(np.ravel(new)[0]) % (source.rank + 1) <= source.axis))
 
 
-def _remove(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _remove(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     source = batched[0]
     removed = np.ravel(operation.get_attr("axis") if operation.type == "Unpack" else operation.get_attr("squeeze_dims") or [])
     if not source.rank or not removed.size or source.axis in removed % source.rank:
@@ -221,64 +191,12 @@ def _remove(operation: Operation, batched: list[_Batched], inputs: Sequence[Depe
     return Flow(Effect.KEPT, source.axis - int(np.sum(removed % source.rank < source.axis)))
 
 
-def _strided_slice(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
-    source, count = batched[0], operation.inputs[1].shape.num_elements()
-    if not source.rank or not count:
-        return None
-    new, shrink, ellipsis = (operation.get_attr(f"{name}_mask") for name in ("new_axis", "shrink_axis", "ellipsis"))
-    given = made = 0
-    for place in range(count):
-        if new >> place & 1:
-            made += 1
-            continue
-        width = source.rank - given - sum(not new >> later & 1 for later in range(place + 1, count)) if ellipsis >> place & 1 else 1
-        if given + width > source.axis:
-            if ellipsis >> place & 1:
-                break
-            if shrink >> place & 1:
-                return Flow(Effect.UNKNOWN)
-            return _part_of_batch(operation, inputs, place)._replace(axis=made)
-        given, made = given + width, made + (0 if shrink >> place & 1 else width)
-    return Flow(Effect.KEPT, made + source.axis - given)
-
-
-def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], place: int) -> Flow:
-    """A slice along the batch axis: all of it, a multiple of the batch size, or samples chosen by their position."""
-    is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << place
-    strides = tf.get_static_value(operation.inputs[3])
-    by_size = [each for each in inputs[1:3] if each.form is Form.SIZE]
-    is_multiple = by_size and not any(math.isnan(degree) for each in by_size for degree in each.degrees)
-    is_plain = strides is not None and strides[place] == 1 and (is_whole or is_multiple)
-    if is_plain or not operation.inputs[0].dtype.is_floating:
-        return Flow(Effect.KEPT)
-    return Flow(Effect.COMPARED, is_certain=False)
-
-
-def _gather(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
-    axes = [0] if operation.type == "ResourceGather" else _static_axes(operation, 2, operation.inputs[0].shape.rank or 0)
-    if axes is None:
-        return None
-    if batched[-1].place == 1:
-        offset = 0 if operation.get_attr("batch_dims") else axes[0]
-        return Flow(Effect.KEPT, offset + batched[-1].axis, is_regular=inputs[1].is_regular)
-    return Flow(Effect.KEPT, batched[0].axis) if axes[0] > batched[0].axis else None
-
-
-def _scatter(operation: Operation, batched: list[_Batched], inputs: Sequence[Dependence]) -> Flow | None:
-    """Values that are added into bins: one bin for each sample, or bins of the whole batch, as of a confusion matrix."""
-    bins = inputs[{"Bincount": 1, "DenseBincount": 1, "TensorScatterAdd": 0}.get(operation.type, 2)]
-    is_per_sample = operation.type == "DenseBincount" and batched[0].rank != 1
-    if bins.form is Form.SHARED and not is_per_sample:
-        return Flow(Effect.SUMMED)
-    return Flow(Effect.KEPT, is_certain=False, is_regular=True if bins.form is Form.SIZE and bins.is_regular else None)
-
-
 _RULES: dict[str, Rule] = {
     name: rule
     for names, rule in {
         " ".join(ELEMENTWISE): _broadcast,
         table.OF_BATCHES: _first,
-        "ConcatV2 LookupTableFindV2 MirrorPad Pad PadV2 Select Slice Split SplitV Tile": _first,
+        "ConcatV2 LookupTableFindV2 MirrorPad Pad PadV2 Select Slice Tile": _first,
         "SoftmaxCrossEntropyWithLogits SparseSoftmaxCrossEntropyWithLogits InTopKV2": _first,
         "All Any ArgMax ArgMin EuclideanNorm Max Mean Min Prod Sum": _reduce,
         "L2Loss": lambda *_: Flow(Effect.SUMMED),
@@ -290,9 +208,10 @@ _RULES: dict[str, Rule] = {
         "Reshape": _reshape,
         "ExpandDims OneHot Pack": _insert,
         "Squeeze Unpack": _remove,
-        "StridedSlice": _strided_slice,
-        "GatherV2 ResourceGather": _gather,
-        "Bincount DenseBincount ScatterNd TensorScatterAdd UnsortedSegmentSum": _scatter,
+        "StridedSlice": strided_slice,
+        "GatherV2 ResourceGather": gather,
+        " ".join(SCATTERS): scatter,
+        "Split SplitV": split,
         "BroadcastTo": lambda operation, batched, inputs: _broadcast(operation, batched[:1], inputs),
     }.items()
     for name in names.split()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol
 
 import tensorflow as tf
+from tensorflow.python.eager import record
 
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
@@ -45,6 +46,10 @@ class Replica(Protocol):
     @property
     def has_read_sizes(self) -> bool:
         """Whether Python constants may have been computed from the local batch."""
+
+    @property
+    def has_branched(self) -> bool:
+        """Whether Python has chosen a path by the local batch, after which replicas may not reach the same collectives."""
 
     @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
@@ -144,17 +149,24 @@ class Conversions:
     def _with_gradient(self, local: tf.Tensor, weight: tf.Tensor | float, total: tf.Tensor) -> tf.Tensor:
         if not local.dtype.is_floating:
             return tf.cast(tf.round(total), local.dtype) if total.dtype.is_floating else total
-        replica = self.replica
 
         def backward(upstream: tf.Tensor) -> tf.Tensor:
-            # Each replica's backward pass will be weighted by `step_weight` when gradients are all-reduced.
-            step_weight = replica.share if replica.averages else tf.sign(replica.share)
-            (summed,) = replica.all_reduce([multiply(tf.convert_to_tensor(upstream), step_weight)])
-            return multiply(summed, tf.math.divide_no_nan(weight, step_weight))
+            return multiply(self._combined(upstream), tf.math.divide_no_nan(weight, self._step_weight()))
 
         result = tf.custom_gradient(lambda _: (tf.identity(total), backward))(local)
         label(result, Dependence())
         return result
+
+    def _step_weight(self) -> tf.Tensor:
+        """By what this replica's backward pass is weighted when gradients are all-reduced."""
+        return self.replica.share if self.replica.averages else tf.sign(self.replica.share)
+
+    def _combined(self, gradient: tf.Tensor) -> tf.Tensor:
+        """The replicas' gradients of a total, combined as the step does; it is its own gradient, which a gradient penalty takes."""
+        local = tf.convert_to_tensor(gradient)
+        with record.stop_recording():
+            (total,) = self.replica.all_reduce([multiply(local, self._step_weight())])
+        return tf.custom_gradient(lambda _: (tf.identity(total), self._combined))(local)
 
     def extremum(self, value: Value) -> Value:
         """The maximum or minimum over all replicas."""

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
-from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.dependence import Dependence, Form, unknown
 from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
 from tfdist.dataflow.operations import label, label_of
 from tfdist.dataflow.sources import Sources
@@ -41,7 +41,7 @@ class Corrector:
     """Makes one replica's step contribute what it must for the result of one process."""
 
     def __init__(self, replica: Replica) -> None:
-        self.replica, self.sources = replica, Sources()
+        self.replica, self.sources = replica, Sources(lambda: replica.has_read_sizes)
         self.conversions = Conversions(replica)
         self._analysis = Analysis(self.sources, replica.warn, self.conversions)
         self._graph = tf.compat.v1.get_default_graph()
@@ -61,6 +61,8 @@ class Corrector:
                         self.replica.warn(value.dependence.doubt)
                     return conversion(value)
                 except CannotConvertError:
+                    if self.replica.has_branched:
+                        return conversion(Value(tensor, unknown("it follows a branch")))
                     if analysis.keeps_statistics_local or not analysis.has_used_statistics:
                         break
                     self.replica.warn("it normalizes samples by statistics of the batch, which each replica takes from its own")
@@ -80,9 +82,10 @@ class Corrector:
             value.tensor._keras_mask = tensor._keras_mask
         return value
 
-    def is_invariant(self, tensor: tf.Tensor) -> bool:
-        """Whether a tensor does not depend on the batch."""
-        return self._analysis.is_invariant(tensor)
+    def peek(self, tensor: tf.Tensor) -> Dependence:
+        """The dependence of a tensor as it is, without rebuilding or refusing it."""
+        with using(None):
+            return self._analysis.peek(tensor) or Dependence(Form.SAMPLES if tensor.shape.rank != 0 else Form.PARTIAL)
 
     def as_degree(self, value: Value, degree: int) -> Value:
         """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that of one process."""
@@ -121,8 +124,13 @@ class Corrector:
                 self.convert(each, lambda value: value) if isinstance(each, tf.Tensor) else Value(each, Dependence())
                 for each in sources
             ]
+        # The gradient of a source that was rebuilt may reach the original or the copy.
+        copies = [place for place, source in enumerate(by) if source.tensor is not sources[place]]
         with using(None):
-            gradients = gradients_of([loss.tensor for loss in losses], [source.tensor for source in by])
+            found = gradients_of([loss.tensor for loss in losses], [*sources, *(by[place].tensor for place in copies)])
+        gradients = found[: len(sources)]
+        for place, of_copy in zip(copies, found[len(sources) :], strict=True):
+            gradients[place] = gradients[place] if of_copy is None else of_copy
         term = losses[0].dependence
         degree, factor = term.scale
         partial = Dependence(Form.PARTIAL, degree, factor)
@@ -132,6 +140,10 @@ class Corrector:
             elif gradient is not None and source.dependence.form is Form.SAMPLES:
                 given = source.dependence
                 label(gradient, given.but(degree=degree - 1 - given.degree, factor=factor / given.factor, constants=None))
+            elif (
+                gradient is not None and isinstance(source.tensor, tf.Tensor) and (term.is_invariant or source.dependence.is_random)
+            ):
+                label(gradient, Dependence(is_random=term.is_random or source.dependence.is_random))  # at points of its own
             elif gradient is not None:
                 label(gradient, partial)
         if of_variables and tf.compat.v1.get_default_graph() is self._graph:

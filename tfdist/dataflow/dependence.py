@@ -44,6 +44,7 @@ class Dependence:
         axis: The batch axis, for `SAMPLES`.
         degrees: The degree of each element, for `SIZE`; NaN for one that is no power of the batch size.
         is_regular: Whether the batch axis is proportional to the number of samples, unlike after `tf.boolean_mask`.
+        is_stacked: Whether the batch axis holds several batches behind each other, which may be split again.
         is_certain: Whether `axis` is known, and not inferred from shapes alone.
         is_constant: Whether it is made of Python numbers alone.
         is_zero: Whether it is a constant zero, which has any degree.
@@ -62,6 +63,7 @@ class Dependence:
     degrees: tuple[float, ...] = ()
     is_regular: bool = True
     is_certain: bool = True
+    is_stacked: bool = False
     is_constant: bool = False
     is_zero: bool = False
     is_state: bool = False

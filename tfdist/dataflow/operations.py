@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 import tensorflow as tf
-from tensorflow.python.eager import context, execute
+from tensorflow.python.eager import context, execute, record
 from tensorflow.python.framework import op_def_registry, ops
 
 from tfdist.dataflow.dependence import Dependence
@@ -138,6 +138,17 @@ def replay(operation: Operation, inputs: Sequence[tf.Tensor]) -> list[tf.Tensor]
     attrs = tuple(item for attr in source.op_def.attr for item in (attr.name, source.get_attr(attr.name)))
     execute.record_gradient(source.type, list(copy.inputs), attrs, copy.outputs)
     return list(copy.outputs)
+
+
+def as_recorded(rebuilt: tf.Tensor, original: tf.Tensor) -> tf.Tensor:
+    """A rebuilt tensor that the active tapes differentiate as they do the original."""
+    if not rebuilt.dtype.is_floating or not record.could_possibly_record():
+        return rebuilt
+    if not record.should_record_backprop([original]):  # it was computed outside of the tape
+        return tf.stop_gradient(rebuilt)
+    if not record.should_record_backprop([rebuilt]):  # it was given to `tape.watch`
+        return rebuilt + (original - tf.stop_gradient(original))
+    return rebuilt
 
 
 def for_any_batch_size(function: Callable[..., object], samples: Sequence[tf.Tensor]) -> tf.types.experimental.PolymorphicFunction:

@@ -7,16 +7,18 @@ from typing import TYPE_CHECKING
 import tensorflow as tf
 
 from tfdist.dataflow import axes, linear, sizes
-from tfdist.dataflow.conversions import multiply, Value
+from tfdist.dataflow.conversions import CannotConvertError, multiply, Value
 from tfdist.dataflow.dependence import common_constants, Dependence, Form, REDUCED, unknown
 from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
+from tfdist.dataflow.flow import Effect, Flow
+from tfdist.dataflow.indexing import SCATTERS
 from tfdist.dataflow.operations import Operation
 
 if TYPE_CHECKING:
     from tfdist.dataflow.analysis import Analysis
 
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
-_FORMS = {axes.Effect.MAXIMUM: Form.MAXIMUM, axes.Effect.MINIMUM: Form.MINIMUM}
+_FORMS = {Effect.MAXIMUM: Form.MAXIMUM, Effect.MINIMUM: Form.MINIMUM}
 
 
 class Propagation:
@@ -27,6 +29,8 @@ class Propagation:
 
     def apply(self, operation: Operation, inputs: list[Value], index: int) -> Value:
         """One output of an operation, given its resolved inputs."""
+        if _keeps_maximum(operation, inputs):
+            return Value(self._analysis.output(operation, inputs, index), Dependence(Form.MAXIMUM))
         inputs = self._prepare(operation, inputs)
         inputs, scale = self._linearize(operation, inputs)
         given = [each.dependence for each in inputs]
@@ -41,6 +45,8 @@ class Propagation:
         )
         if any(each.form in (Form.SAMPLES, Form.SIZE) for each in given):
             return self._along_batch(operation, inputs, value, index)
+        if operation.type == "Sum" and given[0].is_random and self._analysis.sources.has_read_sizes():
+            return Value(value.tensor, unknown("it sums what is made of random numbers, whose count may be the local batch size"))
         is_partial = any(each.form is Form.PARTIAL for each in given)
         return Value(value.tensor, value.dependence.but(form=Form.PARTIAL)) if is_partial else value
 
@@ -51,8 +57,15 @@ class Propagation:
         if Form.SAMPLES in forms or (Form.SIZE in forms and not is_numeric):
             return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
         prepared = []
-        for value in inputs:
-            if value.dependence.form is Form.SIZE:
+        for place, (original, value) in enumerate(zip(operation.inputs, inputs, strict=True)):
+            is_term = is_numeric or place in linear.terms_of(operation)
+            if (
+                original.dtype.is_integer
+                and not is_term
+                and (place or operation.type in ("Fill", "Range") or _is_random(operation))
+            ):
+                value = self._beside_samples(operation, original, value)  # a shape or an index
+            elif value.dependence.form is Form.SIZE:
                 value = Value(value.tensor, sizes.as_number(value.dependence))
             elif value.dependence.form in _FORMS.values():
                 value = self._analysis.exact(value)
@@ -63,6 +76,8 @@ class Propagation:
         """An input of an operation whose result has a batch axis, or reduces one."""
         dependence, is_numeric = value.dependence, operation.type in axes.ELEMENTWISE
         if dependence.form is Form.SIZE and is_numeric:
+            if original.dtype.is_floating:
+                return self._beside_samples(operation, original, Value(value.tensor, sizes.as_number(dependence)))
             return Value(value.tensor, Dependence())  # arithmetic on positions within the replica's samples
         is_changed = value.tensor is not original and not self._analysis.is_inlining
         if dependence.form in (Form.SAMPLES, Form.SIZE) or not (is_changed or dependence.form in REDUCED):
@@ -90,13 +105,20 @@ class Propagation:
             # The largest stays local, so that the least is sent.
             kept = 0 if is_quotient else max(partial, key=lambda place: inputs[place].tensor.shape.num_elements() or 0, default=0)
             inputs = [self._argument(each) if place in partial and place != kept else each for place, each in enumerate(inputs)]
-            return inputs, linear.product(operation, [each.dependence for each in inputs])
+            product = linear.product(operation, [each.dependence for each in inputs])
+            return inputs, product.but(degree=0) if _has_doubt(inputs) else product
         places = linear.terms_of(operation)
         inputs = [each if place in places else self._argument(each) for place, each in enumerate(inputs)]
         terms = [place for place in places if not inputs[place].dependence.is_zero]
         if len({inputs[place].dependence.scale for place in terms}) > 1:
+            if self._analysis.conversions is None and all(_is_part_of_sum(inputs[place].dependence) for place in terms):
+                return inputs, Dependence(degree=1)
             is_local = operation.outputs[0].dtype.is_floating and all(each.dependence.form is not Form.SAMPLES for each in inputs)
-            common = self._analysis.conversions.step_degree if self._analysis.conversions is not None and is_local else 0
+            common = (
+                self._analysis.conversions.step_degree
+                if self._analysis.conversions is not None and is_local and not _has_doubt(inputs)
+                else 0
+            )
             for place in terms:
                 inputs[place] = self._analysis.rescale(inputs[place], common) if is_local else self._argument(inputs[place])
         found = [inputs[place].dependence for place in terms]
@@ -121,23 +143,28 @@ class Propagation:
         self._analysis.has_guessed |= bool(batched) and not axes.has_rule(operation)
         is_certain = flow.is_certain and all(each.is_certain for each in batched)
         is_regular = all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
-        if flow.effect is axes.Effect.COMPARED:
+        if flow.effect is Effect.SUMMED and operation.type in SCATTERS and self._analysis.sources.has_read_sizes():
+            flow = Flow(Effect.UNKNOWN)  # the number of bins may be the local batch size
+        if flow.effect is Effect.COMPARED:
             self._refuse_comparison(operation, is_certain=is_certain and is_regular)
             return Value(value.tensor, result.but(form=Form.SAMPLES, is_certain=False))
-        if flow.effect is axes.Effect.KEPT:
+        if flow.effect is Effect.KEPT:
             shape = operation.outputs[index].shape
+            result = result.but(is_stacked=any(each.is_stacked for each in batched) or operation.type in ("ConcatV2", "Tile"))
             is_certain |= bool(shape.rank) and [axis for axis, length in enumerate(shape) if length is None] == [flow.axis]
             return Value(value.tensor, result.but(form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular))
-        if flow.effect is axes.Effect.UNKNOWN:
+        if flow.effect is Effect.UNKNOWN:
             return Value(value.tensor, unknown(f"it is not known what {operation.type} makes of the samples of a batch"))
         if flow.effect in _FORMS:
             is_bookkeeping = not value.tensor.dtype.is_floating and self._analysis.sources.is_bookkeeping(operation)
             return Value(value.tensor, Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]))
         result = result.but(form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements())
-        if flow.effect is axes.Effect.SUMMED:
-            return Value(value.tensor, result.but(degree=result.degree + 1))
-        if is_regular or not value.tensor.dtype.is_floating:
+        if flow.effect is Effect.SUMMED:
+            return Value(value.tensor, result.but(degree=0 if result.doubt else result.degree + 1))
+        if is_regular or result.doubt or not value.tensor.dtype.is_floating:
             return Value(value.tensor, result)
+        if self._analysis.conversions is None:
+            raise CannotConvertError
         # A mean over what a mask has left: each replica counts by how many values it has.
         count = Value(tf.cast(tf.size(inputs[0].tensor), tf.float32), Dependence(Form.PARTIAL, degree=1))
         weight = tf.math.divide_no_nan(count.tensor, self._analysis.exact(count).tensor)
@@ -155,6 +182,23 @@ class Propagation:
             f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}. Received: "
             f"{operation.type} {operation.name!r} of inputs with the shapes {[tuple(each.shape) for each in operation.inputs]}."
         )
+
+
+def _keeps_maximum(operation: Operation, inputs: list[Value]) -> bool:
+    """Whether a longest length is only shifted or bounded. It may yet become a shape, for which it must not be all-reduced."""
+    others = [each.dependence for each in inputs if each.dependence.form is not Form.MAXIMUM]
+    is_monotonic = operation.type in ("AddV2", "Cast", "Identity", "Maximum") and operation.outputs[0].dtype.is_integer
+    return is_monotonic and len(others) == len(inputs) - 1 and all(each.is_invariant for each in others)
+
+
+def _has_doubt(inputs: list[Value]) -> bool:
+    """What cannot be decided is taken for a mean, whatever else it is multiplied by."""
+    return any(each.dependence.doubt for each in inputs)
+
+
+def _is_part_of_sum(term: Dependence) -> bool:
+    """A sum, or what is divided by the number of replicas: as they are, the replicas' terms add up where each has samples."""
+    return term.form is not Form.SAMPLES and (term.scale == (1, 1) or (term.degree == 0 and term.factor < 1))
 
 
 def _is_random(operation: Operation) -> bool:

@@ -30,7 +30,10 @@ def is_arithmetic(operation: Operation, inputs: Sequence[Dependence]) -> bool:
     """Whether an operation computes integers from sizes, as opposed to making a tensor of that size."""
     is_shape_argument = operation.type == "Reshape" and inputs[0].form is not Form.SIZE
     output = operation.outputs[0]
-    return operation.type in _ARITHMETIC and output.dtype.is_integer and (output.shape.rank or 0) <= 1 and not is_shape_argument
+    # A shape that was cast to floats as a whole is still taken apart.
+    is_of_vector = operation.type in ("Cast", "GatherV2", "Prod", "StridedSlice", "Unpack") and operation.inputs[0].shape.rank == 1
+    is_number = output.dtype.is_integer or (is_of_vector and output.dtype.is_floating and inputs[0].form is Form.SIZE)
+    return operation.type in _ARITHMETIC and is_number and (output.shape.rank or 0) <= 1 and not is_shape_argument
 
 
 def compute(operation: Operation, inputs: Sequence[Dependence], index: int) -> Dependence:
@@ -82,8 +85,8 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
     first, second = np.broadcast_arrays(first, inputs[-1])
     if kind == "Mul":
         return list(first + second)
-    if kind == "Maximum" and tf.get_static_value(operation.inputs[1]) is not None:
-        return list(first)  # a guard against an empty batch
+    if kind == "Maximum" and not (first.any() and second.any()):
+        return list(first + second)  # a guard against an empty batch
     return list(np.where(first == second, 0 if kind == "FloorDiv" else first, math.nan))
 
 

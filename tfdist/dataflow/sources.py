@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 import numpy as np
 import tensorflow as tf
@@ -20,10 +21,12 @@ class Sources:
 
     Attributes:
         recorder: Records the step if it runs eagerly.
+        has_read_sizes: Returns whether Python constants may have been computed from the local batch.
         reads_metrics: Whether a metric's state is taken for the partial sum that it is; else it is left alone.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, has_read_sizes: Callable[[], bool] = lambda: False) -> None:
+        self.has_read_sizes = has_read_sizes
         self.recorder = Recorder(self._note_read)
         self.reads_metrics = True
         self._written: dict[int, Dependence] = {}

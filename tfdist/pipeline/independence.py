@@ -37,11 +37,12 @@ def _padding(model: keras.Model) -> str:
 def _traced(model: keras.Model) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
     found: list[str] = []
+    structure = model.inputs[0] if len(model.inputs) == 1 and isinstance(model, keras.Sequential) else model.input
 
     def forward(*inputs: tf.Tensor) -> None:
         for tensor in inputs:
             label(tensor, Dependence(Form.SAMPLES))
-        outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(model.input, inputs), training=False))
+        outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(structure, inputs), training=False))
         analysis = Analysis(Sources(), found.append)
         for output in outputs:
             analysis.resolve(output)
@@ -51,7 +52,7 @@ def _traced(model: keras.Model) -> str:
             found.append("a layer adds a sum over the samples to the loss")
 
     try:
-        for_any_batch_size(forward, tf.nest.flatten(model.input)).get_concrete_function()
+        for_any_batch_size(forward, model.inputs).get_concrete_function()
     except (CannotConvertError, UnsupportedStepError):
         return "a layer combines different samples of a batch"
     except Exception:  # the user's layers may need a known batch size, or inputs that are not dense

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
-from tensorflow.python.framework import ops
-from tensorflow.python.ops import array_ops
 
+from tfdist._extended.step.python_reads import noting_batch_size_reads, noting_eager_reads
 from tfdist._extended.step.step import Step
-from tfdist._keras.running.user_code import is_library_module
 from tfdist.collectives.executor import graph_notes
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
@@ -26,7 +23,6 @@ _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 Batch = tuple[object, ...]
 """The arguments of `Strategy.run`."""
-_READS = ("shape", "numpy", "__len__", "__float__", "__int__")
 
 
 def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
@@ -39,7 +35,7 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
     step.is_analyzed = True
     if tf.executing_eagerly():
         step.has_static_sizes = True
-        with calling_back(), _noting_reads(step):
+        with calling_back(), noting_eager_reads(step):
             return run(batch)
     try:
         return _with_hidden_batch_size(step, run, batch, num_local)
@@ -68,7 +64,11 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
         reset_notes()
         given = dict(zip(places, tensors, strict=True))
         hidden = tf.nest.pack_sequence_as(local, [given.get(place, each) for place, each in enumerate(flat)])
-        return run(distribute_utils.regroup(hidden)), notes.get("met")
+        with noting_batch_size_reads(step):
+            result = run(distribute_utils.regroup(hidden))
+        if step.has_read_sizes:
+            raise LookupError  # it got None, and may have gone another way than in one process
+        return result, notes.get("met")
 
     samples = [flat[place] for place in places]
     try:
@@ -79,40 +79,6 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
     if barrier is not None:
         notes["met"] = barrier  # what the outer graph sends after the step needs no barrier of its own
     return result
-
-
-@contextlib.contextmanager
-def _noting_reads(step: Step) -> Iterator[None]:
-    """Notes whether the user's code takes a shape or a value out of an eager tensor."""
-    cls = ops._EagerTensorBase
-    originals = {name: vars(cls)[name] for name in _READS}
-
-    def noting(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:
-        def wrapper(tensor: tf.Tensor) -> object:
-            frame = sys._getframe(1)
-            while frame.f_back is not None and frame.f_code.co_name in ("shape", "int_shape", "size", "ndim"):
-                frame = frame.f_back
-            step.has_read_sizes |= not is_library_module(frame.f_globals.get("__name__", ""))
-            return read(tensor)
-
-        return wrapper
-
-    for name, original in originals.items():
-        setattr(cls, name, property(noting(original.__get__)) if isinstance(original, property) else noting(original))
-    # Eagerly, `tf.size` makes a constant of a shape in Python, where it could not be followed.
-    size = array_ops.size_internal
-
-    def size_by_op(value: object, name: str | None = None, optimize: bool = True, out_type: tf.DType = tf.int32) -> tf.Tensor:
-        is_eager = isinstance(value, cls) and tf.executing_eagerly()
-        return tf.raw_ops.Size(input=value, out_type=out_type) if is_eager else size(value, name, optimize, out_type)
-
-    array_ops.size_internal = size_by_op
-    try:
-        yield
-    finally:
-        array_ops.size_internal = size
-        for name, original in originals.items():
-            setattr(cls, name, original)
 
 
 def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callable[..., object]:

@@ -18,6 +18,8 @@ def user_frame() -> FrameType | None:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name.endswith("num_replicas_in_sync"):
         frame = frame.f_back
+    if frame is not None and frame.f_code.co_name == "scale_regularization_loss":
+        return frame  # TensorFlow's function, which divides on the user's behalf
     return None if frame is None or is_library_module(frame.f_globals.get("__name__", "")) else frame
 
 

@@ -49,6 +49,10 @@ class StepReplica:
         return self._step.has_read_sizes
 
     @property
+    def has_branched(self) -> bool:
+        return self._ranks.replica in self._step.branched
+
+    @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
         return self._readings.unexplained(self._step.model)
 
@@ -56,7 +60,7 @@ class StepReplica:
         return self._step.reaches(("CondBranchFuncGraph", "WhileBodyFuncGraph"))
 
     def can_communicate(self) -> bool:
-        return self._ranks.can_communicate()
+        return self._ranks.can_communicate() and not self.has_branched
 
     def all_reduce(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> list[tf.Tensor]:

@@ -23,6 +23,7 @@ class Step:
         is_analyzed: Whether it runs under `tfdist.dataflow`.
         has_read_sizes: Whether the user's code may have made constants of it, or of the batch's values.
         merges_slices: Whether the slices of an embedding's gradient that have the same index may be added up.
+        branched: The local replicas in which Python has chosen a path by the local batch, eagerly.
         losses: What tapes have differentiated, in a step that is not analyzed.
         summed_to: The first of the variables whose gradients were summed last.
         summed: The ids of all variables whose gradients were summed.
@@ -52,6 +53,7 @@ class Step:
         self.parts: list[BatchPart] | None = None
         self.counts: list[Any] | None = None
         self.rows: Any = None
+        self.branched: set[int] = set()
         self.losses: list[tf.Tensor] = []
         self.written: dict[int, Any] = {}
         self.graph = tf.compat.v1.get_default_graph()

@@ -1,6 +1,7 @@
 """Patches of operations whose output is as wide as the longest sample of a batch, such as the one behind `TextVectorization`."""
 
 import functools
+import threading
 from collections.abc import Sequence
 
 import tensorflow as tf
@@ -8,6 +9,8 @@ import tensorflow as tf
 from tfdist._keras.losses.replicas import corrector, in_replica, ranks
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
+
+_thread = threading.local()  # a replica's thread lives for one step
 
 
 def patch_batch_shapes() -> None:
@@ -23,7 +26,8 @@ def patch_batch_shapes() -> None:
             return dense
         given = tf.get_static_value(shape) if tf.is_tensor(shape) else [None] * rank if shape is None else list(shape)
         is_open = [given is not None and axis > 0 and self.shape[axis] is None and _is_open(given[axis]) for axis in range(rank)]
-        if any(is_open) and _can_communicate():
+        if any(is_open) and _can_communicate(self.row_splits):
+            _thread.has_ragged = True
             local, static = tf.shape(dense, tf.int64), dense.shape
             dense = to_tensor(self, default_value, name, tf.where(is_open, _largest(local), local))
             dense.set_shape([None if is_free else length for is_free, length in zip(is_open, static, strict=True)])
@@ -34,14 +38,25 @@ def patch_batch_shapes() -> None:
     @functools.wraps(to_sparse)
     def to_global_sparse(self: tf.RaggedTensor, name: str | None = None) -> tf.SparseTensor:
         sparse = to_sparse(self, name)
-        if not _is_in_step() or not _can_communicate():
+        if not _is_in_step() or not _can_communicate(self.row_splits):
             return sparse
         shape = tf.concat([sparse.dense_shape[:1], _largest(sparse.dense_shape)[1:]], 0)
         return tf.SparseTensor(sparse.indices, sparse.values, shape)
 
+    row_lengths = tf.RaggedTensor.row_lengths
+
+    @functools.wraps(row_lengths)
+    def noting_row_lengths(self: tf.RaggedTensor, *args: object, **kwargs: object) -> tf.Tensor:
+        _thread.has_ragged = True
+        return row_lengths(self, *args, **kwargs)
+
+    tf.RaggedTensor.row_lengths = noting_row_lengths
+
     @functools.wraps(sequence_mask)
     def global_sequence_mask(lengths: tf.Tensor, maxlen: tf.Tensor | None = None, *args: object, **kwargs: object) -> tf.Tensor:
-        if maxlen is None and isinstance(lengths, tf.Tensor) and _is_in_step() and _can_communicate():
+        # The mask of a ragged tensor must be as wide as that becomes; any other fits what the step has cut for itself.
+        is_of_ragged = getattr(_thread, "has_ragged", False) and maxlen is None and isinstance(lengths, tf.Tensor)
+        if is_of_ragged and _is_in_step() and _can_communicate(lengths):
             maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
         return sequence_mask(lengths, maxlen, *args, **kwargs)
 
@@ -57,11 +72,14 @@ def _is_in_step() -> bool:
     return step is not None and step.is_of_keras
 
 
-def _can_communicate() -> bool:
-    """Not in a branch, which ranks may take differently, nor in a loop or another function."""
-    if ranks().step.graph is tf.compat.v1.get_default_graph():
+def _can_communicate(lengths: tf.Tensor) -> bool:
+    """Only for a whole batch, and where all replicas arrive: not in a branch, a loop or another function."""
+    current = corrector()
+    if current is not None and current.peek(lengths).form is not Form.SAMPLES:
+        return False
+    if ranks().step.graph is tf.compat.v1.get_default_graph() and not (current and current.replica.has_branched):
         return True
-    if corrector() is not None and not tf.executing_eagerly():
+    if current is not None:
         ranks().warn("it pads samples to the longest inside a branch, loop or nested tf.function, where that is each replica's own")
     return False
 

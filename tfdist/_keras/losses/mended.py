@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import operator
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ from tfdist._keras.losses.metrics import following_outputs, patch_metrics
 from tfdist._keras.losses.replicas import as_one_process, corrector, in_replica, is_alone, of_whole_batch, ranks, why_whole_batch
 from tfdist._keras.variables import depends_on_rows
 from tfdist._keras.version import is_keras_module, keras, KERAS_3, keras_module
-from tfdist.dataflow.corrector import using
+from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 
@@ -91,13 +92,19 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             with as_one_process():
                 return distributed(self, *args, **kwargs)
         filtered = [value.tensor for value in values.values() if not value.dependence.is_regular and value.dependence.axis == 0]
-        with using(None), _filtered(filtered[0] if filtered else None):
+        with using(None), _filtered(filtered[0] if filtered and _can_count(current) else None):
             found = distributed(self, *args, **kwargs)
         if isinstance(found, tf.Tensor):
             label(found, Dependence(Form.PARTIAL, degree=int(not ranks().averages and not _is_scaled_later(self))))
         return found
 
     return call
+
+
+def _can_count(current: Corrector) -> bool:
+    if not (can := current.replica.can_communicate()):
+        current.replica.warn("a loss is given what a mask has left, inside a branch, loop or nested tf.function")
+    return can
 
 
 @contextlib.contextmanager
@@ -193,7 +200,7 @@ def _mend_keras_3() -> None:
         return loss * _relative(tf.reduce_sum(tf.cast(weights, loss.dtype)))
 
     losses.reduce_weighted_values = reduce_weighted_values
-    losses.scale_loss_for_distribution = _by_share(losses.scale_loss_for_distribution, lambda loss, share: loss * share)
+    losses.scale_loss_for_distribution = _by_share(losses.scale_loss_for_distribution, operator.mul)
     losses.unscale_loss_for_distribution = _by_share(losses.unscale_loss_for_distribution, tf.math.divide_no_nan)
 
 
@@ -245,7 +252,7 @@ def _mend_keras_2() -> None:
         return weights * _relative(tf.reduce_sum(tf.cast(mask, weights.dtype)))
 
     utils.apply_valid_mask = apply
-    utils.scale_loss_for_distribution = _by_share(utils.scale_loss_for_distribution, lambda loss, share: loss * share)
+    utils.scale_loss_for_distribution = _by_share(utils.scale_loss_for_distribution, operator.mul)
 
 
 def _by_share(original: Callable[[Any], Any], scale: Callable[[Any, Any], Any]) -> Callable[[Any], Any]:
@@ -257,7 +264,14 @@ def _by_share(original: Callable[[Any], Any], scale: Callable[[Any, Any], Any]) 
         if not in_replica():
             # Outside of replicas there are all rows, which a user may look at.
             return loss if hasattr(tf.distribute.get_strategy().extended, "ranks") else original(loss)
-        return loss if ranks().averages else scale(loss, tf.cast(ranks().share_of_batch(), loss.dtype))
+        if ranks().averages:
+            return loss
+        share, current = tf.cast(ranks().share_of_batch(), loss.dtype), corrector()
+        if current is None or scale is not operator.mul:
+            return scale(loss, share)
+        value = current.for_average(tf.convert_to_tensor(loss))
+        label(scaled := value.tensor * share, Dependence(Form.PARTIAL, degree=1))
+        return scaled
 
     return by_share
 
@@ -276,8 +290,9 @@ def _mend_average_loss() -> None:
             if not tf.is_tensor(global_batch_size):
                 label(global_batch_size := tf.constant(global_batch_size), Dependence())  # it is no local batch size
             found = original(per_example_loss, sample_weight, global_batch_size)
-            if isinstance(per_example_loss, tf.Tensor) and current.is_invariant(per_example_loss):
-                label(found, Dependence(Form.PARTIAL, degree=1))  # of samples that each replica has drawn, as a generator's
+            given = current.peek(tf.convert_to_tensor(per_example_loss))
+            if given.is_invariant or given.doubt:  # such as a generator's samples, which each replica has drawn
+                label(found, Dependence(Form.PARTIAL, degree=1))
             return found
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
@@ -288,7 +303,7 @@ def _mend_average_loss() -> None:
         if (
             current is not None
             and current.replica.has_static_sizes
-            and not current.is_invariant(tf.convert_to_tensor(per_example_loss))
+            and not current.peek(tf.convert_to_tensor(per_example_loss)).is_invariant
         ):
             label(count, Dependence(degree=1))
         return total * tf.math.divide_no_nan(share, count)
