@@ -17,10 +17,8 @@ from tests.training import (
     init,
     mlp,
     some_data,
-    TOLERANCE,
     train,
     train_ours,
-    train_plain,
     Trained,
 )
 from tfdist._keras.version import KERAS_3
@@ -186,19 +184,10 @@ def embeddings_one_variable_none_gradients_and_mixed_dtypes(strategy):
             ]
         )
 
-    class OneHot(L.Layer):
-        def call(self, inputs):
-            return tf.one_hot(tf.cast(inputs, tf.int32), 9)
-
-    def dense_twin():
-        return keras.Sequential([keras.Input((5,), dtype="int32"), OneHot(), dense(3, 1, use_bias=False), L.Flatten(), dense(1, 2)])
-
-    # The twin, since Keras 3 alone squares duplicate slices one by one in Adam.
     common = {"fit": {"batch_size": 10, "epochs": 2}, "optimizer": lambda: keras.optimizers.Adam(0.01), "loss": lambda: "mse"}
-    ours, _ = train_ours(strategy, embedding, (tokens, target), **common)
-    twin, _ = train_plain(dense_twin, (tokens, target), **common)
-    for mine, theirs in zip(ours.get_weights(), twin.get_weights(), strict=True):
-        np.testing.assert_allclose(mine, theirs, atol=TOLERANCE)
+    # Keras 3's Adam squares the slices of a duplicate token one by one; for SGD they are added up before they are sent.
+    assert_same_training(train(strategy, embedding, (tokens, target), **common))
+    assert_same_training(train(strategy, embedding, (tokens, target), **common | {"optimizer": lambda: keras.optimizers.SGD(0.1)}))
 
     def one_variable():
         return keras.Sequential([keras.Input((6,)), dense(1, 3, use_bias=False)])

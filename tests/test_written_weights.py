@@ -100,9 +100,12 @@ def test_so_is_one_of_some_rows_of_an_embedding():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_has_come_apart_in_the_last_epoch_is_put_right_and_said():
-    strategy, records, handler = HierarchicalStrategy(), [], logging.Handler()
+    records, handler = [], logging.Handler()
     handler.emit = records.append
     logging.getLogger("tfdist").addHandler(handler)
     logging.getLogger("tfdist").setLevel(logging.INFO)
-    assert_equal_on_all_ranks(strategy, train(strategy, keras.Sequential, Masked()))
-    assert any("rank 0's weights" in record.getMessage() for record in records) == strategy.is_chief
+    # The analysis gives all replicas one draw; without it, each keeps its own integers.
+    for reduction, differs in (("auto", False), ("mean", True)):
+        strategy = HierarchicalStrategy(loss_reduction=reduction)
+        assert_equal_on_all_ranks(strategy, train(strategy, keras.Sequential, Masked()))
+        assert any("rank 0's weights" in record.getMessage() for record in records) == (differs and strategy.is_chief)

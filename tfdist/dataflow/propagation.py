@@ -120,6 +120,8 @@ class Propagation:
                 else 0
             )
             for place in terms:
+                if is_local and (conversions := self._analysis.conversions) is not None:
+                    inputs[place] = Value(inputs[place].tensor, conversions.settle(inputs[place].dependence))
                 inputs[place] = self._analysis.rescale(inputs[place], common) if is_local else self._argument(inputs[place])
         found = [inputs[place].dependence for place in terms]
         if not found:
