@@ -42,6 +42,7 @@ from tfdist._keras.losses.replicas import corrector
 from tfdist._keras.running.calls import current_call, names_replicas, passes_whole_batch
 from tfdist._keras.running.user_code import has_custom_step, has_user_code
 from tfdist.checks import check_not_compiled
+from tfdist.dataflow.sources import declare_metric_state
 from tfdist.inputs.marks import mark_of, numbered
 from tfdist.inputs.rows import count_rows, take_rows
 from tfdist.ranks.world import World
@@ -279,6 +280,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self.new_variables.add(variable)
         self.state.add(variable)
         if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:
+            for copy in variable.values:
+                declare_metric_state(copy.handle)
             with tf.init_scope(), tf.device("CPU:0"):
                 start = variable.values[0].read_value()
                 if self._world.has_others:

@@ -99,6 +99,11 @@ def _track(value: Number, reading: Reading, factor: float) -> Number:
     return tracked
 
 
+def as_tensor(number: object, dtype: tf.DType) -> object:
+    """A number that was made of the replicas as a tensor that is recognized; anything else as it is."""
+    return tf.convert_to_tensor(number, dtype_hint=dtype) if isinstance(number, _Tracked) else number
+
+
 def replica_count(reading: Reading) -> int:
     """The number of replicas, which behaves as any other `int`."""
     _label_constants()

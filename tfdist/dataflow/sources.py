@@ -98,9 +98,11 @@ class Sources:
         return any(scope in operation.name for scope in ("Repeat", "Ragged", "bincount"))
 
 
+def declare_metric_state(handle: tf.Tensor) -> None:
+    """Declares that a handle is one replica's copy of a variable that is summed over replicas when it is read."""
+    handle.tfdist_is_summed = True
+
+
 def is_metric_state(handle: tf.Tensor) -> bool:
-    """Whether a handle is one replica's copy of a variable that is summed over replicas when it is read."""
-    container = getattr(handle, "_distributed_container", None)
-    variable = container and container()
-    is_on_read = getattr(variable, "synchronization", None) == tf.VariableSynchronization.ON_READ
-    return is_on_read and variable.aggregation == tf.VariableAggregation.SUM  # type: ignore[union-attr]
+    """Whether `declare_metric_state` was called for a handle."""
+    return hasattr(handle, "tfdist_is_summed")

@@ -9,6 +9,7 @@ from tfdist._keras.models.masks import mask_of
 from tfdist._keras.models.pipelines import call_with_weights
 from tfdist._keras.variables import first_copy, unwrap
 from tfdist._keras.version import keras
+from tfdist.ranks.ranks import ranks_of
 
 
 class StageMasks(NamedTuple):
@@ -55,7 +56,8 @@ def find_masks(
         _check_outputs([tensors[i] for i in outputs])
 
     # In training, layers may update variables or all-reduce, which needs a replica. The graph is never run.
-    with tf.distribute.ReplicaContext(tf.distribute.get_strategy(), 0):
+    strategy = tf.distribute.get_strategy()
+    with tf.distribute.ReplicaContext(strategy, ranks_of(strategy).world.first_replica):
         tf.compat.v1.wrap_function(forward, [specs[i] for i in inputs])
     return found, mask_specs
 

@@ -12,6 +12,7 @@ from tensorflow.python.distribute import distribute_utils
 
 from tfdist._extended.step.python_reads import noting_batch_size_reads, noting_eager_reads
 from tfdist._extended.step.step import Step
+from tfdist._keras.running.user_code import has_unbuilt_layers
 from tfdist.collectives.executor import graph_notes
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
@@ -37,8 +38,12 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
         step.has_static_sizes = True
         with calling_back(), noting_eager_reads(step):
             return run(batch)
+    first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
+    is_static = any(isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None for each in first)
     try:
-        return _with_hidden_batch_size(step, run, batch, num_local)
+        # A layer keeps the shape that it is built for, so that must be the real one.
+        if not (is_static and has_unbuilt_layers(step.model)):
+            return _with_hidden_batch_size(step, run, batch, num_local)
     except UnsupportedStepError:
         raise
     except Exception:  # if the cause is another, the second attempt raises it again

@@ -14,6 +14,7 @@ from tensorflow.python.ops import array_ops
 from tfdist._extended.step.step import Step
 from tfdist._keras.running.user_code import is_library_module
 from tfdist.dataflow.corrector import current_corrector
+from tfdist.dataflow.replica_count import as_tensor
 
 _READS = ("shape", "numpy", "__len__", "__float__", "__int__")
 
@@ -73,7 +74,13 @@ def noting_eager_reads(step: Step) -> Iterator[None]:
         is_eager = isinstance(value, cls) and tf.executing_eagerly()
         return tf.raw_ops.Size(input=value, out_type=out_type) if is_eager else size(value, name, optimize, out_type)
 
+    # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of replicas is not recognized.
+    def converting(multiply: Callable[[tf.Tensor, object], tf.Tensor]) -> Callable[[tf.Tensor, object], tf.Tensor]:
+        return lambda tensor, other: multiply(tensor, as_tensor(other, tensor.dtype))
+
     with contextlib.ExitStack() as patches:
+        for name in ("__mul__", "__rmul__"):
+            patches.enter_context(_patched(tf.Tensor, name, converting(vars(tf.Tensor)[name])))
         for name in _READS:
             read = vars(cls)[name]
             patches.enter_context(

@@ -298,7 +298,7 @@ def _mend_average_loss() -> None:
             return original(per_example_loss, sample_weight, global_batch_size)
         label(one := tf.constant(1), Dependence())  # no factor of the user's
         total = original(per_example_loss, sample_weight, one)
-        share = tf.cast(1.0 if ranks().averages else ranks().share_of_batch(), total.dtype)
+        share = tf.cast(one if ranks().averages else ranks().share_of_batch(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
         if (
             current is not None

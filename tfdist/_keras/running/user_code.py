@@ -37,6 +37,13 @@ def may_merge_slices(model: keras.Model) -> bool:
     return is_linear and not clips and not has_custom_step(model)
 
 
+def has_unbuilt_layers(model: keras.Model) -> bool:
+    """Whether a `build` of the user's will be called within the step, as Keras 2 does it."""
+    return not KERAS_3 and any(
+        not layer.built and any("build" in vars(cls) for cls in user_classes(layer)) for layer in model._flatten_layers()
+    )
+
+
 def has_user_code(model: keras.Model) -> bool:
     """Whether a step runs anything but Keras's layers, which are known to treat each sample for itself."""
     for layer in model._flatten_layers():
