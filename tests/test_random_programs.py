@@ -161,17 +161,19 @@ def is_valid(program: Program) -> bool:
 
 
 def drawn() -> list[Program]:
-    """The same ones on all ranks."""
+    """Distinct programs, the same on all ranks."""
     found: list[Program] = []
 
     @seed(SEED)
-    @settings(max_examples=COUNT, database=None, phases=[Phase.generate])
+    @settings(max_examples=3 * COUNT, database=None, phases=[Phase.generate])
     @given(PROGRAMS.map(made_valid).filter(is_valid))
     def draw(program: Program) -> None:
         found.append(program)
 
     draw()
-    return found
+    distinct = list(dict.fromkeys(found))[:COUNT]
+    assert len(distinct) == COUNT
+    return distinct
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"), timeout_s=240 + 10 * COUNT)

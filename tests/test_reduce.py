@@ -118,3 +118,16 @@ def test_a_variable_that_replicas_write_for_themselves_holds_what_was_assigned()
         assert int(variable) == 7 + strategy.num_replicas_in_sync
     tf.train.Checkpoint(variables=variables).restore(path)
     assert [int(variable) for variable in variables] == [3, 3]
+
+
+@on_ranks(Layout(2, 1, "horovod"))
+def test_equal_all_gathers_stay_separate_in_graphs_that_differ_by_rank():
+    """After a short last batch one rank alone has dynamic shapes, in which TensorFlow used to merge the two."""
+    strategy = tfdist.HierarchicalStrategy()
+
+    @tf.function(input_signature=[tf.TensorSpec([None if strategy.rank else 2])])
+    def twice(x):
+        return [strategy.extended.ranks.gather_over_ranks(x) for _ in range(2)]
+
+    for gathered in twice(tf.fill([2], float(strategy.rank))):
+        assert gathered.numpy().tolist() == [0, 0, 1, 1]

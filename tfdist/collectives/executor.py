@@ -235,7 +235,7 @@ class Executor:
             return send(f"tfdist.{kind}.eager")
         met, notes = self._met(kind), graph_notes()
         number = notes["sent"] = notes.get("sent", 0) + 1
-        with tf.control_dependencies([met]):
+        with tf.control_dependencies([met]), _distinct(number):
             if in_order or self._engine.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
             result = send(f"tfdist.{kind}.{number}")
@@ -276,6 +276,15 @@ def create_own_executor() -> Executor:
     control, engine = connect(None)
     own_sum = EngineSum(engine, packed=False)
     return Executor(engine, Agreement(control), 0, own_sum, own_sum)
+
+
+def _distinct(number: int) -> contextlib.AbstractContextManager[None]:
+    """Keeps the operations of a collective from being merged with those of an equal one.
+
+    Horovod's are not marked as stateful. A rank whose graph had merged two all-gathers of one tensor would run only one of them,
+    and a rank that was traced with other shapes would wait for the second.
+    """
+    return tf.compat.v1.get_default_graph()._attr_scope({"_tfdist_collective": tf.compat.v1.AttrValue(i=number)})
 
 
 def _next(steps: Steps, answer: Any) -> tuple[Message | None, list[Any]]:
