@@ -109,7 +109,7 @@ newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 min
 	./tools/newcomer_test.sh
 
 soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
-	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) .venv/bin/python -m pytest -q -n 2 tests/test_random_programs.py
+	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
 
 soak-elastic: .venv/tested ## Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes
 	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)

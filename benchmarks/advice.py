@@ -140,7 +140,7 @@ def work(file: str, rounds: int) -> None:
             alone_ms += mine_ms.tolist()
             for write, each_ms in found_ms.items():
                 times_ms[write].append(each_ms)
-    everyone_ms = together.extended.ranks.gather_rows(np.array(alone_ms))
+    everyone_ms = together.extended.group.all_gather_stacked(np.array(alone_ms))
     if together.rank == 0:
         about = {"alone_ms": float(everyone_ms.mean()), "spread_ms": float(everyone_ms.std())}
         common.tell({**about, "times_ms": times_ms})

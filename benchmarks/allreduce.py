@@ -185,9 +185,9 @@ def replicated_step(tf, strategy):
     def replica():
         values = [gradient.read_value() for gradient in gradients]
         if hasattr(strategy, "topology"):  # ours knows by the variables that these are gradients, which it may compress
-            from tfdist._keras.optimizers.applying import sum_gradients
+            from tfdist.integration.optimizers.reduction import all_reduce_gradients
 
-            return use(tf, sum_gradients(values, gradients))
+            return use(tf, all_reduce_gradients(values, gradients))
         return use(tf, tf.distribute.get_replica_context().all_reduce("SUM", values))
 
     return tf.function(lambda: strategy.run(replica))

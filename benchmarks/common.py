@@ -100,7 +100,7 @@ def start_ranks(size: int, *words: str) -> list[subprocess.Popen]:
     """Starts a script as the ranks of a job on this machine, which are talked to by their input and output."""
     from tfdist.cli.start import Job
     from tfdist.cli.workers import rank_command
-    from tfdist.communicators.tcp.ports import free_ports
+    from tfdist.comm.backends.tcp.ports import free_ports
 
     job, ports = Job(size, (), (sys.executable, *words)), free_ports(size)
     starts = [rank_command(job, ["localhost"] * size, ports, rank) for rank in range(size)]

@@ -39,15 +39,15 @@ def main() -> None:
 
 
 def work(rounds: int) -> None:
-    from tfdist.communicators.communicator import create_communicator
-    from tfdist.communicators.messages.measure import measure_network
-    from tfdist.communicators.messages.plan_runner import PlanRunner
+    from tfdist.cluster.topology import Topology
+    from tfdist.comm.backends.communicator import create_communicator
+    from tfdist.comm.backends.p2p.measure import measure_network
+    from tfdist.comm.backends.p2p.plan_runner import PlanRunner
     from tfdist.plans.algorithms import PLANS
     from tfdist.plans.choice import predict_s
-    from tfdist.topology import Topology
 
     control, engine = communicator = create_communicator("mpi")
-    topology = Topology(control.gather_host_names(), (1,) * control.size)
+    topology = Topology(control.all_gather_host_names(), (1,) * control.size)
     network = measure_network(communicator, topology)
     runner = PlanRunner(engine.transport)
     rows = []
@@ -56,11 +56,11 @@ def work(rounds: int) -> None:
         for name, predicted_s in predict_s(topology.groups, size_bytes, network).items():
             steps, times_s = runner.compile(PLANS[name](topology.groups, array.size), 4), []
             for _ in range(rounds):
-                control.gather_array(np.zeros(1, np.int64))
+                control.all_gather_array(np.zeros(1, np.int64))
                 begin = time.perf_counter()
                 runner.run(steps, array)
                 times_s.append(time.perf_counter() - begin)
-            measured_s = float(control.gather_array(np.array([statistics.median(times_s)])).max())
+            measured_s = float(control.all_gather_array(np.array([statistics.median(times_s)])).max())
             rows.append({"size_bytes": size_bytes, "algorithm": name, "predicted_s": predicted_s, "measured_s": measured_s})
     if control.rank == 0:
         common.tell({"network": network.to_dict(), "rows": rows})

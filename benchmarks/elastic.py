@@ -238,8 +238,8 @@ def train(folder: pathlib.Path) -> None:
     import tensorflow as tf
 
     import tfdist
-    from tfdist.communicators.tcp.elastic_mesh import ElasticMesh
-    from tfdist.communicators.tcp.transport import TcpTransport
+    from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+    from tfdist.comm.backends.tcp.transport import TcpTransport
 
     use_one_thread()
     strategy = tfdist.distribute()

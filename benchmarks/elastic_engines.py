@@ -69,7 +69,7 @@ def main() -> None:
 
 def time_plan_ms(ranks: int) -> float:
     """How long one rank needs to know what it does in an all-reduce by binary blocks."""
-    from tfdist.communicators.messages.plan_runner import PlanRunner
+    from tfdist.comm.backends.p2p.plan_runner import PlanRunner
     from tfdist.plans.binary_blocks import binary_blocks
 
     runner, times = PlanRunner(types.SimpleNamespace(rank=5, size=ranks)), []

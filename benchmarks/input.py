@@ -26,7 +26,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tfdist.inputs.marks import joined, mark_of
+from tfdist.data.fingerprint import fingerprint_of, joined
 
 RANKS = (1, 2, 4)
 BATCH, SLEEP_S, SLEEPERS = 32, 0.004, 4
@@ -170,7 +170,7 @@ def time_marks(batch: object, repeats: int) -> float:
     dataset = tf.data.Dataset.from_tensors(batch).repeat(MARKS)
 
     def mark(before, *batch):
-        return joined([before, mark_of(batch)])
+        return joined([before, fingerprint_of(batch)])
 
     def count(before, *batch):
         return before + 1

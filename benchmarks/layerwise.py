@@ -23,8 +23,8 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tfdist._keras.optimizers.slots import slots_of
-from tfdist._keras.variables import copies
+from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variables import copies
 from tfdist.optimizers import KFAC
 
 OPTIMIZERS = {"Muon": lambda: keras.optimizers.Muon(0.001), "Adam": lambda: keras.optimizers.Adam(0.001)}

@@ -15,10 +15,10 @@ import time
 import common
 import numpy as np
 
-from tfdist.communicators.tcp.control import TcpControl
-from tfdist.communicators.tcp.mesh import Mesh
-from tfdist.communicators.tcp.ports import free_ports
-from tfdist.communicators.tcp.transport import TcpTransport
+from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.comm.backends.tcp.transport import TcpTransport
 
 NUMBERS, MEETINGS = 12, 200
 
@@ -33,19 +33,19 @@ class Counting(TcpTransport):
         return super().send(view, destination)
 
 
-def meet(rank: int, places: list[str], results: multiprocessing.SimpleQueue) -> None:
+def barrier(rank: int, places: list[str], results: multiprocessing.SimpleQueue) -> None:
     mesh = Mesh(rank, places, 60.0)
     transport = Counting(mesh)
-    control = TcpControl(transport)
+    control = TcpControlPlane(transport)
     numbers, times_s = np.ones(NUMBERS, np.int64), []
-    control.sum_array(numbers)
+    control.all_reduce_array(numbers)
     transport.sent_bytes = 0
     for _ in range(MEETINGS):
         begun_s = time.perf_counter()
-        control.sum_array(numbers)
+        control.all_reduce_array(numbers)
         times_s.append(time.perf_counter() - begun_s)
     results.put((len(control._turns), transport.sent_bytes / MEETINGS, statistics.median(times_s)))
-    control.gather_array(numbers)  # who ends first would break the connections of others
+    control.all_gather_array(numbers)  # who ends first would break the connections of others
     mesh.close()
 
 
@@ -58,7 +58,7 @@ def main() -> None:
         places = [f"127.0.0.1:{port}" for port in free_ports(size)]
         context = multiprocessing.get_context("fork")
         results = context.SimpleQueue()
-        processes = [context.Process(target=meet, args=(rank, places, results)) for rank in range(size)]
+        processes = [context.Process(target=barrier, args=(rank, places, results)) for rank in range(size)]
         for process in processes:
             process.start()
         counted = [results.get() for _ in processes]

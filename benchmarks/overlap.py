@@ -78,17 +78,17 @@ def work(rounds: int) -> None:
     with alone.scope():
         local = build()
     gradients = [tf.Variable(tf.ones(variable.shape), trainable=False) for variable in local.trainable_variables]
-    sum_gradients = tf.function(
+    all_reduce_gradients = tf.function(
         lambda: together.run(lambda: tf.distribute.get_replica_context().all_reduce("SUM", [g.read_value() for g in gradients]))
     )
 
     def wire_s() -> float:
         begin = time.perf_counter()
-        sum_gradients()
+        all_reduce_gradients()
         return time.perf_counter() - begin
 
     def agreed(value: float) -> float:
-        return float(together.extended.ranks.gather_rows(np.array(value)).mean())
+        return float(together.extended.group.all_gather_stacked(np.array(value)).mean())
 
     wire_s()
     wire = agreed(statistics.median(wire_s() for _ in range(5)))

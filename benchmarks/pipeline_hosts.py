@@ -79,7 +79,7 @@ def work(rounds: int) -> dict:
     for _ in range(rounds + 1):
         if alone is not None:
             found["one_s"].append(step_s(alone, *data))
-        strategy.extended.ranks.meet(lambda: "train together")
+        strategy.extended.group.barrier(lambda: "train together")
         found["pipeline_s"].append(step_s(pipeline, *data))
     predicted = []
     if alone is not None:
@@ -87,7 +87,7 @@ def work(rounds: int) -> dict:
         found["apart"] = max(float(np.abs(mine - other).max()) for mine, other in pairs)
         profile = measure_layers(alone).with_step(BATCH, statistics.median(found["one_s"][1:]))
         predicted = predict_layouts(profile, BATCH, HOSTS, STAGES // HOSTS, network, [MICROBATCHES])
-    strategy.extended.ranks.meet(lambda: "end together")
+    strategy.extended.group.barrier(lambda: "end together")
     if alone is None:
         raise SystemExit
     return {

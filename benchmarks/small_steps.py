@@ -21,7 +21,7 @@ import time
 
 import common
 
-WIDTH, CLASSES, BATCH, STEPS, PARTS = 64, 10, 32, 400, 3
+WIDTH, CLASSES, BATCH, STEPS, PARTIAL = 64, 10, 32, 400, 3
 ON_MPI = ("mpirun", "--bind-to", "none", "-np", "2")
 STARTS = {
     "keras": (),
@@ -86,7 +86,7 @@ def work(side: str) -> None:
     steps, rank = {"ddp": make_ddp, "multiworker": make_multiworker}.get(side, make_fit)(side)
     steps()
     times_ms = []
-    for _ in range(PARTS):
+    for _ in range(PARTIAL):
         begun_s = time.perf_counter()
         steps()
         times_ms.append(1000 * (time.perf_counter() - begun_s) / STEPS)

@@ -4,13 +4,13 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist._keras.running.fits import fit_data
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import BatchControl
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.callbacks.rate_factor import RateFactor
 from tfdist.callbacks.step_decay import check_epoch_factors, StepDecay
-from tfdist.ranks.ranks import ranks_of
+from tfdist.comm.process_group import group_of
+from tfdist.integration.fit.loop import fit_data
 
 _MEASURED = ("plateau", "noise_scale", "ranks")
 
@@ -105,7 +105,7 @@ class BatchSizeRamp(RateFactor):
         if self._has_ended:  # only now, since a checkpoint may be written after `on_train_end`
             self._grown, self._plateau, self._has_ended = 1.0, Plateau(self.monitor, self.patience), False
         self._control = BatchControl(self.model.optimizer, self.mode, self.max_step_batch_size)
-        self._first_ranks = self._asked = ranks_of(self.model.distribute_strategy).size
+        self._first_ranks = self._asked = group_of(self.model.distribute_strategy).size
         self._apply(fit_data().initial_epoch)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
@@ -146,7 +146,7 @@ class BatchSizeRamp(RateFactor):
         if self.schedule == "plateau" and self._plateau.is_reached(logs):
             self._grown *= self.growth
         if self.schedule == "ranks":
-            self._grown = max(self._grown, ranks_of(self.model.distribute_strategy).size / self._first_ranks)
+            self._grown = max(self._grown, group_of(self.model.distribute_strategy).size / self._first_ranks)
         if self.schedule == "noise_scale":
             if "noise_scale" not in logs:
                 raise ValueError(
@@ -172,7 +172,7 @@ class BatchSizeRamp(RateFactor):
 
     def _ask_for_ranks(self, growth: float) -> None:
         """Asks once for as many as give each the rows that it had at first."""
-        wanted, ranks = math.ceil(self._first_ranks * growth), ranks_of(self.model.distribute_strategy)
+        wanted, ranks = math.ceil(self._first_ranks * growth), group_of(self.model.distribute_strategy)
         if wanted > self._asked:
             self._asked = wanted
             if self._ask is not None and ranks.rank == 0:

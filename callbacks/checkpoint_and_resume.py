@@ -10,22 +10,25 @@ from typing import Any
 
 import numpy as np
 
-from tfdist._extended.tensorflow_settings import keep_order_of_arithmetic
-from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist._keras.running.fits import fit_callbacks, go_on_as_told, Place, read_on, running_fit
-from tfdist._keras.running.settings import script_settings
-from tfdist._keras.state import callback_states
-from tfdist._keras.state.metric_state import metric_state, metrics_now, restore_metrics
-from tfdist._keras.state.training_state import has_clients, is_finite, restore_training, signature, training_state, with_dtype
-from tfdist._keras.version import keras, KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.arguments import check_number, local_folder
-from tfdist.callbacks._parts import checkpoint_file
-from tfdist.callbacks._parts.checkpoint_file import Checkpoint
-from tfdist.callbacks._parts.compatibility import adapt
 from tfdist.callbacks._parts.steering import Steering
-from tfdist.ranks.notice import notice
-from tfdist.ranks.ranks import ranks_of
-from tfdist.settings import changes
+from tfdist.cluster.notice import notice
+from tfdist.cluster.settings import changes
+from tfdist.comm.process_group import group_of
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
+from tfdist.integration.fit.settings import script_settings
+from tfdist.integration.tensorflow_settings import keep_order_of_arithmetic
+from tfdist.state import callback_states, checkpoint_file
+from tfdist.state.checkpoint_file import Checkpoint
+from tfdist.state.checkpoint_formats import adapt
+from tfdist.state.metric_state import metric_state, metrics_now, restore_metrics
+from tfdist.state.position import TrainingPosition
+from tfdist.state.training_state import is_finite, signature, with_dtype
+from tfdist.step.features import pipeline_features
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _trained: dict[pathlib.Path, Callable[[], Any]] = {}  # which model of this process ended last in a folder
@@ -94,16 +97,8 @@ class CheckpointAndResume(Steering):
         self._last: Checkpoint | None = None
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        if self.every_steps is not None and getattr(self.model, "has_whole_epochs", False):
-            raise ValueError(
-                "Within an epoch a pipeline has minibatches under way, which no file holds: use `every_epochs` alone, or "
-                f'schedule="gpipe" in one process. Received: every_steps={self.every_steps}.'
-            )
-        if self.every_steps is not None and has_clients(self.model):
-            raise ValueError(
-                "Clients have steps of their own: save after epochs, which are rounds. Received: "
-                f"every_steps={self.every_steps} with FederatedAveraging."
-            )
+        in_use = runner_of(self.model.distribute_strategy).features, pipeline_features(self.model)
+        check_compatible(*in_use, {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
         self._begun_at, self._resumed = -1, None
         # TensorFlow would rewrite the arithmetic of a step in one way here, and in another in the next process.
         keep_order_of_arithmetic()
@@ -139,7 +134,7 @@ class CheckpointAndResume(Steering):
             return
         # Keras 2 has its metrics only now.
         if self._resumed.place.step and not KERAS_3:
-            restore_metrics(self.model, self._resumed.arrays["metrics"], self._ranks())
+            restore_metrics(self.model, self._resumed.arrays["metrics"], self._group())
             if logs is not None:
                 logs.update(metrics_now(self.model))
         self._resumed = None
@@ -151,9 +146,9 @@ class CheckpointAndResume(Steering):
         if self._ended > self._saved:
             self._save(running_fit().epochs.place_between(self._ended, has_begun=False))
         _trained[self.directory.resolve()] = weakref.ref(self.model)
-        go_on_as_told(self.model)
+        clear_resume_epoch(self.model)
 
-    def save_now(self, place: Place) -> bool:
+    def save_now(self, place: TrainingPosition) -> bool:
         """Writes a checkpoint of a place in the middle of a `fit` that ends there; returns whether it does so."""
         self._save(place)
         return True
@@ -161,15 +156,15 @@ class CheckpointAndResume(Steering):
     def get_config(self) -> dict[str, Any]:
         return {"every_epochs": self.every_epochs, "keep": self.keep, "every_steps": self.every_steps}
 
-    def _ranks(self) -> Any:
-        return ranks_of(self.model.distribute_strategy)
+    def _group(self) -> Any:
+        return group_of(self.model.distribute_strategy)
 
     def _go_on_from(self, checkpoint: Checkpoint) -> None:
         place, epochs = checkpoint.place, self.params["epochs"]
-        restore_training(self.model, checkpoint.arrays, self._ranks())
+        runner_of(self.model.distribute_strategy).state.load_state_dict(self.model, checkpoint.arrays)
         is_stopped = bool(checkpoint.about.get("stopped")) and bool(_callbacks_of(keras.callbacks.EarlyStopping))
         is_over = is_stopped or place.epoch >= epochs
-        if is_over and _trained.get(self.directory.resolve(), lambda: self.model)() is not self.model and self._ranks().rank == 0:
+        if is_over and _trained.get(self.directory.resolve(), lambda: self.model)() is not self.model and self._group().rank == 0:
             _log.warning(
                 "This model is not trained, but given what another one has learnt that was trained in this process with the same "
                 "folder. Give each `fit` a folder of its own. Received: %s.", self.directory,
@@ -183,29 +178,29 @@ class CheckpointAndResume(Steering):
         self._saved = self._ended = place.epoch
         # Those whose batch size is read before an epoch is said to begin need it now; others forget when training begins.
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
-        if self._ranks().rank == 0:
+        if self._group().rank == 0:
             before = checkpoint.about.get("script", self._script)
             notice(_log, "%s", tell_resumed(place, epochs, self._file, changes(before, self._script), is_stopped))
 
     def _go_on_within(self, checkpoint: Checkpoint) -> None:
         """Before the first step: what callbacks have done since an epoch that had begun before was said to begin is undone."""
-        read_on(checkpoint.place)
+        skip_to(checkpoint.place)
         if not checkpoint.place.step:
             return
-        restore_training(self.model, checkpoint.arrays, self._ranks())
+        runner_of(self.model.distribute_strategy).state.load_state_dict(self.model, checkpoint.arrays)
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
         if KERAS_3:
-            restore_metrics(self.model, checkpoint.arrays["metrics"], self._ranks())
+            restore_metrics(self.model, checkpoint.arrays["metrics"], self._group())
         self._saved_step = checkpoint.place.step
 
-    def _save(self, place: Place) -> None:
-        ranks, callbacks = self._ranks(), fit_callbacks()
-        arrays = training_state(self.model, ranks)
+    def _save(self, place: TrainingPosition) -> None:
+        group, callbacks = self._group(), fit_callbacks()
+        arrays = runner_of(self.model.distribute_strategy).state.state_dict(self.model)
         if place.step:
-            arrays["metrics"] = metric_state(self.model, ranks)
+            arrays["metrics"] = metric_state(self.model, group)
         else:
             self._saved = place.epoch
-        if ranks.rank != 0:
+        if group.rank != 0:
             return
         if not is_finite(self.model):
             self._last = None
@@ -220,7 +215,7 @@ class CheckpointAndResume(Steering):
         about = {
             "format": checkpoint_file.FORMAT,
             "place": place._asdict(),
-            "ranks": ranks.size,
+            "ranks": group.size,
             "model": signature(self.model),
             "script": self._script,
             "callbacks": callback_states.collect(callbacks),
@@ -245,15 +240,15 @@ class CheckpointAndResume(Steering):
 
     def _read(self) -> Checkpoint | None:
         """The newest checkpoint, which rank 0 reads for all; an error of it is that of all."""
-        ranks, message = self._ranks(), b""
-        if ranks.rank == 0:
+        group, message = self._group(), b""
+        if group.rank == 0:
             try:
                 found = checkpoint_file.newest(self.directory)
                 if found is not None:
                     self._file, message = found[0], found[0].read_bytes()
             except ValueError as error:
                 message = b"!" + str(error).encode()
-        message = ranks.broadcast_bytes(message)
+        message = group.broadcast_bytes(message)
         if message[:1] == b"!":
             raise ValueError(message[1:].decode())
         return checkpoint_file.unpack(message) if message else None
@@ -263,7 +258,7 @@ def _callbacks_of(kind: Any) -> list[Any]:
     return [each for each in fit_callbacks() if isinstance(each, kind)]
 
 
-def tell_resumed(place: Place, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False) -> str:
+def tell_resumed(place: TrainingPosition, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False) -> str:
     """One line: what was resumed, from where, and what differs from the script that began.
 
     Example:

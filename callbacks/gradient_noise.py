@@ -4,9 +4,9 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.optimizers.gradient_hook import hook_gradients, owner_of_hook, trace_again, unhook_gradients
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.steering import Steering
+from tfdist.integration.optimizers.gradient_hook import hook_gradients, owner_of_hook, trace_again, unhook_gradients
 
 
 class GradientNoise(Steering):

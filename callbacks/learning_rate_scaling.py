@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tfdist._keras.optimizers.kinds import batches_of_update
+from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import step_rows
 from tfdist.callbacks.rate_factor import RateFactor

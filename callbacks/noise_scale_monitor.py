@@ -3,13 +3,14 @@
 import math
 from typing import Any
 
-from tfdist._extended.sums.noise_scale import NoiseScaleMeter
-from tfdist._keras.optimizers.gradient_hook import trace_again
-from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist._keras.variables import unwrap
+from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.steering import Steering
-from tfdist.ranks.ranks import ranks_of
+from tfdist.comm.process_group import is_ours
+from tfdist.integration.optimizers.gradient_hook import trace_again
+from tfdist.step.noise_scale import NoiseScaleMeter
+from tfdist.step.runner import runner_of
 
 
 class NoiseScaleMonitor(Steering):
@@ -59,15 +60,14 @@ class NoiseScaleMonitor(Steering):
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         strategy: Any = self.model.distribute_strategy
-        ranks: Any = ranks_of(strategy)
         replicas = int(strategy.num_replicas_in_sync)
-        if replicas < 2 or not hasattr(ranks, "noise_scale_meter"):
+        if replicas < 2 or not is_ours(strategy):
             raise ValueError(
                 "The noise scale is measured between the replicas of a HierarchicalStrategy, which must be two or more. Received: "
                 f"{type(strategy).__name__} with {replicas}."
             )
         elements = sum(int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables)
-        self._meter = ranks.noise_scale_meter = NoiseScaleMeter(elements, self.smoothing)
+        self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(elements, self.smoothing)
         trace_again(self.model)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
@@ -80,8 +80,7 @@ class NoiseScaleMonitor(Steering):
             logs["noise_scale"] = self.noise_scale(noise, signal) if updates else math.nan
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
-        ranks: Any = ranks_of(self.model.distribute_strategy)
-        ranks.noise_scale_meter = None
+        runner_of(self.model.distribute_strategy).noise_scale_meter = None
         self.model.train_function = None
 
     def get_state(self) -> dict[str, Any]:

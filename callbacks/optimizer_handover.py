@@ -4,9 +4,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from tfdist._deprecated import accepts_old_arguments
-from tfdist._keras.optimizers.nested import innermost, nested
-from tfdist._keras.variables import unwrap
+from tfdist._compat.deprecated import accepts_old_arguments
+from tfdist._compat.optimizers.nested import innermost, nested
+from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.steering import Steering
 

@@ -4,8 +4,8 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from tfdist._deprecated import accepts_old_arguments
-from tfdist._keras.optimizers.slots import check_forgetting, forget
+from tfdist._compat.deprecated import accepts_old_arguments
+from tfdist._compat.optimizers.slots import check_forgetting, forget
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.callbacks._parts.steering import Steering

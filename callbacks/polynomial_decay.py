@@ -1,6 +1,6 @@
 """A learning rate that falls along a power."""
 
-from tfdist._deprecated import accepts_old_arguments
+from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist.arguments import check_number
 from tfdist.callbacks.rate_factor import RateFactor
 

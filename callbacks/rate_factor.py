@@ -7,8 +7,8 @@ import math
 import weakref
 from typing import Any, ClassVar
 
-from tfdist._keras.optimizers.rates import make_mover, rate_variable, velocities
-from tfdist._keras.variables import read_number, write_number
+from tfdist._compat.optimizers.learning_rate import make_mover, rate_variable, velocities
+from tfdist._compat.variables import read_number, write_number
 from tfdist.callbacks._parts.steering import Steering
 
 # What a float32 variable gives back of the number that it was given.

@@ -4,11 +4,15 @@ import logging
 import math
 from typing import Any, NamedTuple
 
-from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist._keras.running.fits import data_position, go_back
-from tfdist._keras.state.training_state import build_optimizer, Snapshot
+from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.arguments import check_number
+from tfdist.callbacks._parts.rollback_point import RollbackPoint
 from tfdist.callbacks.rate_factor import RateFactor, RateProduct
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.integration.fit.loop import data_position, go_back
+from tfdist.state.training_state import build_optimizer
+from tfdist.step.features import pipeline_features
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 # Of a moving average with the smoothing 0.9, after which its start counts for a third.
@@ -18,7 +22,7 @@ _SMOOTHING, _LEAST = 0.9, 10
 class _Kept(NamedTuple):
     epoch: int
     batch: int
-    values: Snapshot
+    values: RollbackPoint
     rate: dict[str, Any] | None
     position: Any
 
@@ -93,19 +97,14 @@ class RollbackOnDivergence(RateFactor):
         return self.rate_factor**self.rollbacks
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        if getattr(self.model, "has_whole_epochs", False):
-            raise ValueError(
-                "Within an epoch a pipeline has minibatches under way, which go on after a step back: use Keras's TerminateOnNaN. "
-                f"Received: {type(self).__name__} with {type(self.model).__name__}."
-            )
+        check_compatible(pipeline_features(self.model), {Feature.ROLLBACK: True})
         self.rollbacks, self._divergence = 0, Divergence(self.threshold)
         if self.rate_factor < 1:
             super().on_train_begin(logs)
         strategy = self.model.distribute_strategy
         with strategy.scope():
             build_optimizer(self.model)
-        if getattr(strategy.extended, "sharding", None) is not None:
-            strategy.extended.sharding.release(self.model.optimizer)  # what is kept is what this rank has
+        runner_of(strategy).updater.release(self.model.optimizer)  # a snapshot holds only this rank's shard
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
@@ -153,7 +152,7 @@ class RollbackOnDivergence(RateFactor):
     def _keep(self, batch: int) -> _Kept:
         product = RateProduct.of_models.get(self.model)
         rate = None if product is None else product.get_state()
-        return _Kept(self._epoch, batch, Snapshot(self.model), rate, None if self.skip_batches else data_position())
+        return _Kept(self._epoch, batch, RollbackPoint(self.model), rate, None if self.skip_batches else data_position())
 
     def _go_back(self, batch: int, loss: float) -> None:
         if self._good is None or self.rollbacks >= self.max_rollbacks:

@@ -5,7 +5,7 @@ import statistics
 import time
 from typing import Any
 
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
 
 
 def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
@@ -28,6 +28,8 @@ class StepTime(keras.callbacks.Callback):
         >>> len(history.history["step_time_s"])
         2
     """
+
+    is_replicated = True  # a worker that joins receives its numbers
 
     def __init__(self) -> None:
         super().__init__()

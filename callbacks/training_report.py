@@ -11,24 +11,26 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.optimizers.gradient_hook import trace_again
-from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist._keras.optimizers.loss_scale import scale_of
-from tfdist._keras.optimizers.rates import rate_now
-from tfdist._keras.running.calls import watch_calls
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist._compat.optimizers.learning_rate import rate_now
 from tfdist.arguments import local_folder
 from tfdist.callbacks._parts.global_batch import step_rows
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
 from tfdist.callbacks.step_time import steps_taken
-from tfdist.collectives.step_clock import StepClock
-from tfdist.ranks.notice import notice
-from tfdist.ranks.ranks import ranks_of
+from tfdist.cluster.notice import notice
+from tfdist.comm.process_group import group_of
+from tfdist.comm.step_clock import StepClock
+from tfdist.integration.fit.model_methods import patch_model_methods
+from tfdist.integration.optimizers.gradient_hook import trace_again
+from tfdist.integration.optimizers.loss_scale import scale_of
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _WORTH_TELLING = 0.1
 # Handing over a batch that is ready takes up to 1.5 ms on busy CPUs: much of a small model's step, and nobody can mend it.
 _HANDED_OVER_S = 0.002
+_PER_STEP = {"exchange_s", "handed_bytes"}  # counters that only grow
 
 
 class TrainingReport(keras.callbacks.Callback):
@@ -82,9 +84,11 @@ class TrainingReport(keras.callbacks.Callback):
         `steps_per_execution` on Keras 3, a batch may be read while the step before computes: that counts as input, too.
     """
 
+    is_replicated = True  # a worker that joins receives its numbers
+
     def __init__(self, directory: str | os.PathLike[str], port: int | None = None) -> None:
         super().__init__()
-        watch_calls()
+        patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
             raise ImportError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'. Received: no matplotlib.")
         self.directory, self.port = local_folder(directory), port
@@ -96,13 +100,13 @@ class TrainingReport(keras.callbacks.Callback):
         self._steps, self._first, self._is_first = 0, 0, True
         self._start_s = self._spent_s = 0.0
         self._before = self._now = (0.0, 0.0, 0.0, 0)
-        self._exchange_before = (0.0, 0)
+        self._counters_before: dict[str, float] = {}
         self._counts = False
         self._is_told = self.is_on_all_ranks = False
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         self._clock = StepClock()
-        ranks_of(self.model.distribute_strategy).measure_steps(self._clock)
+        group_of(self.model.distribute_strategy).measure_steps(self._clock)
         trace_again(self.model)
         self._is_first, self._is_told = True, False
         if self._writes():
@@ -141,7 +145,7 @@ class TrainingReport(keras.callbacks.Callback):
                 self._is_told = True
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
-        ranks_of(self.model.distribute_strategy).measure_steps(None)
+        group_of(self.model.distribute_strategy).measure_steps(None)
         self.model.train_function = self._clock = None
         self.is_on_all_ranks = False
         for writer in self._writers.values():
@@ -186,23 +190,17 @@ class TrainingReport(keras.callbacks.Callback):
         return self._endpoint
 
     def _changes(self) -> dict[str, float]:
-        strategy = self.model.distribute_strategy
-        found: dict[str, float] = {}
-        elasticity, apart = (getattr(strategy.extended, name, None) for name in ("elasticity", "apart"))
-        if elasticity is not None:
-            found |= {"ranks": float(strategy.size), "regroup_s": elasticity.attempts.regrouped_s}
-        if apart is not None:
-            spent = (apart.exchange_s - self._exchange_before[0], apart.handed_bytes - self._exchange_before[1])
-            exchange_s, handed_bytes = (each / (self._steps or math.nan) for each in spent)
-            found |= {"exchanges": float(apart.exchanges), "staleness": float(apart.staleness)}
-            found |= {"exchange_s": exchange_s, "handed_bytes": handed_bytes}
+        found = self._counters()
+        for name in found.keys() & _PER_STEP:
+            found[name] = (found[name] - self._counters_before.get(name, 0.0)) / (self._steps or math.nan)
         return found
 
+    def _counters(self) -> dict[str, float]:
+        components = runner_of(self.model.distribute_strategy).components
+        return {name: value for component in components for name, value in component.counters().items()}
+
     def _begin_count(self) -> None:
-        self._steps, self._spent_s = 0, 0.0
-        apart = getattr(self.model.distribute_strategy.extended, "apart", None)
-        if apart is not None:
-            self._exchange_before = (apart.exchange_s, apart.handed_bytes)
+        self._steps, self._spent_s, self._counters_before = 0, 0.0, self._counters()
         self._before, self._counts = self._clock.read(), True
 
     def _end_count(self) -> None:
@@ -224,7 +222,7 @@ class TrainingReport(keras.callbacks.Callback):
         step_s = self._spent_s / steps
         mine = {"step_s": step_s, "compute_s": step_s - input_s - wait_s - wire_s, "wire_s": wire_s}
         row = np.array([*mine.values(), wait_s, input_s])
-        rows = ranks_of(self.model.distribute_strategy).gather_rows(row) if self.is_on_all_ranks else row[np.newaxis]
+        rows = group_of(self.model.distribute_strategy).all_gather_stacked(row) if self.is_on_all_ranks else row[np.newaxis]
         self._of_ranks = [dict(zip((*mine, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()]
         return {**mine, "handed_bytes": handed_bytes, **share_input(input_s, wait_s, [each["input_s"] for each in self._of_ranks])}
 

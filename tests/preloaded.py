@@ -28,7 +28,15 @@ from typing import Any
 ROOT = pathlib.Path(__file__).parent.parent
 PYTHONPATH = os.pathsep.join([str(ROOT), str(ROOT / "tests" / "start")])
 LEGACY_KERAS = {"TF_USE_LEGACY_KERAS": "1"}
-_MODULES = ("tensorflow", "keras", "pytest", "tfdist.strategy", "tfdist.callbacks", "tfdist.optimizers", "tfdist.pipeline")
+_MODULES = (
+    "tensorflow",
+    "keras",
+    "pytest",
+    "tfdist.strategy",
+    "tfdist.callbacks",
+    "tfdist.optimizers",
+    "tfdist.pipeline.pipeline_model",
+)
 
 
 @functools.cache

@@ -59,7 +59,7 @@ def test_the_source_holds_what_tests_need(built):
 def test_the_wheel_holds_the_packages_and_no_more(built):
     with zipfile.ZipFile(next(built.glob("*.whl"))) as archive:
         names = archive.namelist()
-    assert {"tfdist/py.typed", "tfdist/callbacks/__init__.py", "tfdist/cli/app.py", "tfdist/_keras/models/graph.py"} <= set(names)
+    assert {"tfdist/py.typed", "tfdist/callbacks/__init__.py", "tfdist/cli/app.py", "tfdist/pipeline/layers/graph.py"} <= set(names)
     assert {name.partition("/")[0] for name in names} == {"tfdist", f"tfdist-{tfdist.__version__}.dist-info"}
     for folder, installed in (("tfdist", "tfdist"), ("callbacks", "tfdist/callbacks")):
         assert {f"{installed}/{path.relative_to(ROOT / folder)}" for path in (ROOT / folder).rglob("*.py")} <= set(names)

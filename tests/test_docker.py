@@ -9,7 +9,7 @@ import sys
 import pytest
 import yaml
 
-from tfdist.versions import name_stack
+from tfdist._compat.versions import name_stack
 
 ROOT = pathlib.Path(__file__).parent.parent
 DOCKER = ROOT / "docker"

@@ -21,7 +21,7 @@ MODULES = [
 
 
 def test_examples_are_found():
-    assert {"tfdist.strategy", "tfdist.optimizers.lars", "tfdist.callbacks.step_time"} <= set(MODULES)
+    assert {"tfdist.strategy.hierarchical", "tfdist.optimizers.lars", "tfdist.callbacks.step_time"} <= set(MODULES)
 
 
 @pytest.mark.parametrize("name", MODULES)

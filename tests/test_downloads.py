@@ -8,7 +8,7 @@ import numpy as np
 
 from tests.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 
 
 def archive():

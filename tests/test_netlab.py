@@ -91,7 +91,7 @@ def work():
     import tensorflow as tf
 
     import tfdist
-    from tfdist._keras.optimizers.applying import sum_gradients
+    from tfdist.integration.optimizers.reduction import all_reduce_gradients
 
     length, sent_bytes = 2**21, {}
     for compression in ("none", "bf16", "int8"):
@@ -102,14 +102,14 @@ def work():
 
         def replica(strategy=strategy, variable=variable):
             gradient = tf.cast(strategy.rank + 1, tf.float32) * tf.concat([tf.ones([length - 1]), [2.0]], 0)
-            return sum_gradients([gradient], [variable])[0]
+            return all_reduce_gradients([gradient], [variable])[0]
 
         step = tf.function(lambda strategy=strategy, replica=replica: strategy.run(replica))
         step()
-        strategy._agreement.meet("begin")
+        strategy._coordinator.barrier("begin")
         before = _sent_bytes()
         total = np.array(step())
-        strategy._agreement.meet("end")
+        strategy._coordinator.barrier("end")
         sent_bytes[compression] = _sent_bytes() - before
         np.testing.assert_allclose(total[[0, -1]], [10, 20], rtol=0.02)
     if strategy.rank == 0:

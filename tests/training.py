@@ -8,8 +8,8 @@ import keras
 import numpy as np
 
 from tests.references import once
-from tfdist._keras.running.settings import call_settings
-from tfdist.ranks.ranks import ranks_of
+from tfdist.comm.process_group import group_of
+from tfdist.integration.fit.settings import call_settings
 
 TOLERANCE = 1e-5
 
@@ -113,5 +113,5 @@ def assert_same_training(results, tolerance=TOLERANCE):
 
 def assert_equal_on_all_ranks(strategy, arrays):
     for array in arrays:
-        rows = ranks_of(strategy).gather_rows(np.ascontiguousarray(array))
+        rows = group_of(strategy).all_gather_stacked(np.ascontiguousarray(array))
         assert (rows == rows[:1]).all()

@@ -5,35 +5,36 @@ from __future__ import annotations
 import importlib
 from typing import Any, TYPE_CHECKING
 
-from tfdist._deprecated import install_moved_modules
-from tfdist._registration import register_lazily
+from tfdist._compat.deprecated import install_moved_modules, MOVED_MODULES
+from tfdist._compat.registration import register_lazily
 
 if TYPE_CHECKING:
     from tfdist import callbacks as callbacks  # type: ignore[attr-defined]
     from tfdist import compression as compression
     from tfdist import data as data
+    from tfdist import errors as errors
     from tfdist import mixed_precision as mixed_precision
     from tfdist import optimizers as optimizers
     from tfdist import pipeline as pipeline
     from tfdist import sync as sync
-    from tfdist.agreement import RankMismatchError as RankMismatchError
-    from tfdist.run_function import run as run
+    from tfdist.cluster.run_function import run as run
+    from tfdist.cluster.topology import Topology as Topology
+    from tfdist.errors import RankMismatchError as RankMismatchError
     from tfdist.strategy import HierarchicalStrategy as HierarchicalStrategy
-    from tfdist.topology import Topology as Topology
-    from tfdist.whole_program import distribute as distribute
+    from tfdist.strategy.distribute import distribute as distribute
 else:
     # Imported when first used: TensorFlow takes three seconds, which the command line need not wait for.
-    _MODULES = ("callbacks", "compression", "data", "mixed_precision", "optimizers", "pipeline", "sync")
+    _MODULES = ("callbacks", "compression", "data", "errors", "mixed_precision", "optimizers", "pipeline", "sync")
     _NAMES = {
         "HierarchicalStrategy": "strategy",
-        "RankMismatchError": "agreement",
-        "Topology": "topology",
-        "distribute": "whole_program",
-        "run": "run_function",
+        "RankMismatchError": "errors",
+        "Topology": "cluster.topology",
+        "distribute": "strategy.distribute",
+        "run": "cluster.run_function",
     }
 
     def __getattr__(name: str) -> Any:
-        if name in _MODULES:
+        if name in _MODULES or f"tfdist.{name}" in MOVED_MODULES:
             return importlib.import_module(f"tfdist.{name}")
         if name in _NAMES:
             return getattr(importlib.import_module(f"tfdist.{_NAMES[name]}"), name)

@@ -6,13 +6,14 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.optimizers.added_slots import with_added_slots
-from tfdist._keras.optimizers.applying import apply_local, apply_sums, sum_gradients
-from tfdist._keras.optimizers.kinds import scales_loss, wants_local
-from tfdist._keras.optimizers.loss_scale import BaseLossScaleOptimizer
-from tfdist._keras.version import keras, KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.added_slots import with_added_slots
+from tfdist._compat.optimizers.applying import apply_local, apply_reduced
+from tfdist._compat.optimizers.capabilities import scales_loss, wants_local
 from tfdist.arguments import check_known, check_number
-from tfdist.ranks.ranks import ranks_of
+from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
+from tfdist.integration.optimizers.reduction import all_reduce_gradients
+from tfdist.step.runner import runner_of
 
 
 def set_global_policy(policy: str) -> None:
@@ -109,7 +110,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
     def scaled_step(self, gradients: list[Any], variables: list[Any], *, summed: bool) -> None:
         local = wants_local(self.inner_optimizer) and not summed
-        values = gradients if local or summed else sum_gradients(gradients, variables)
+        values = gradients if local or summed else all_reduce_gradients(gradients, variables)
         context = tf.distribute.get_replica_context()
         flag = context.all_reduce("SUM", 1.0 - _finite(gradients)) if local else tf.zeros([])
 
@@ -120,7 +121,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
             scale = self.scale_variable.read_value()
             tf.cond(good, lambda: self._go_on(distribution, values, variables, local), self._skip)
             if KERAS_3:  # Keras 2 has divided gradients before they are summed
-                ranks_of(distribution).rescale_kept(self.scale_variable.read_value() / scale)
+                runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))
 
@@ -140,7 +141,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._skipped: Callable[[], Any] = lambda: skipped
 
     def _go_on(self, distribution: Any, values: list[Any], variables: list[Any], local: bool) -> Any:
-        apply = apply_local if local else apply_sums
+        apply = apply_local if local else apply_reduced
 
         def step(values: list[Any]) -> None:
             apply(self.inner_optimizer, [self.unscale(value) for value in values], variables)

@@ -8,6 +8,6 @@ shift
 "$python" -m pip install --quiet --pre --upgrade tensorflow-cpu keras || exit 1
 "$python" -m pip list 2> /dev/null | grep -E '^(tensorflow.cpu|keras) '
 # The first to look at: names of Keras and TensorFlow that are gone.
-"$python" -m pytest -q --tb=line tests/test_private_names.py
+"$python" -m pytest -q --tb=line tests/compat/test_private_names.py
 "$python" -m pytest -q --tb=no "$@" | tee /dev/stderr | sed -nE 's/^(FAILED|ERROR) ([^:]*).*/\2/p' | sort | uniq -c | sort -rn
 exit "${PIPESTATUS[0]}"

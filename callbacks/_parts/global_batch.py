@@ -5,10 +5,10 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._extended.datasets.chain import ramp_of, static_batch_size
-from tfdist._keras.optimizers.kinds import accumulating, batches_of_update
-from tfdist._keras.running.fits import fit_data, set_steps
-from tfdist.data import steps_of
+from tfdist._compat.optimizers.capabilities import accumulating, batches_of_update
+from tfdist.data.datasets.chain import ramp_of, static_batch_size
+from tfdist.data.transformations import steps_of
+from tfdist.integration.fit.loop import fit_data, set_steps
 
 
 def step_rows() -> int | None:

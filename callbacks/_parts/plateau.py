@@ -3,8 +3,8 @@
 import math
 from typing import Any
 
-from tfdist._keras.running.fits import is_validated_each_epoch
 from tfdist.arguments import check_number
+from tfdist.integration.fit.loop import is_validated_each_epoch
 
 _MIN_DELTA = 1e-4  # as in Keras
 

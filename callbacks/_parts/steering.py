@@ -3,20 +3,22 @@
 import inspect
 from typing import Any
 
-from tfdist._keras.optimizers.kinds import batches_of_update
-from tfdist._keras.running.calls import watch_calls
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist.integration.fit.model_methods import patch_model_methods
 
 
 class Steering(keras.callbacks.Callback):
     """A callback that must be on every rank, with the same arguments."""
+
+    is_replicated = True  # a worker that joins receives its numbers
 
     steers = True
 
     def __init__(self) -> None:
         super().__init__()
         self._epoch = 0
-        watch_calls()
+        patch_model_methods()
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         self._epoch = epoch

@@ -10,7 +10,7 @@ from tfdist import HierarchicalStrategy, RankMismatchError
 from tfdist.callbacks import BatchSizeRamp, LearningRateScaling, LearningRateWarmup, PolynomialDecay, StepDecay
 from tfdist.callbacks._parts.global_batch import split_batch
 from tfdist.callbacks._parts.plateau import Plateau
-from tfdist.data import rampable, steps_of
+from tfdist.data.transformations import rampable, steps_of
 from tfdist.optimizers import GradientAccumulation
 
 

@@ -11,13 +11,13 @@ from tests.harness import Layout, on_ranks, skip_unless_installed
 from tests.killing import start, weights_differ
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import BatchSizeRamp, CheckpointAndResume, CosineAnnealing, LearningRateWarmup, OptimizerRestart
-from tfdist.callbacks._parts import checkpoint_file
-from tfdist.callbacks._parts.checkpoint_file import Checkpoint
 from tfdist.data import rampable
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, LARS
+from tfdist.state import checkpoint_file
+from tfdist.state.checkpoint_file import Checkpoint
 
 
 class Noise(keras.callbacks.Callback):
@@ -409,7 +409,7 @@ def test_on_ranks():
     # A file of three ranks: what two of them had for themselves goes to one.
     if strategy.size == 2:
         kernel = parts.trainable_variables[0]
-        total = strategy.extended.ranks.gather_rows(parts.optimizer.slot("residual", kernel).numpy()).sum(0)
+        total = strategy.extended.group.all_gather_stacked(parts.optimizer.slot("residual", kernel).numpy()).sum(0)
         folder = shared_folder(strategy, "dgc-parts")
         if strategy.is_chief:
             path, checkpoint = checkpoint_file.newest(folder)
@@ -419,7 +419,7 @@ def test_on_ranks():
             }
             path.write_bytes(checkpoint_file.pack(Checkpoint(checkpoint.about, arrays)))
         again, _ = run(folder, 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
-        kept = strategy.extended.ranks.gather_rows(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
+        kept = strategy.extended.group.all_gather_stacked(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
         np.testing.assert_allclose(kept.sum(0), total + 1.0, rtol=1e-6)
 
 

@@ -13,9 +13,9 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.training import some_data
-from tfdist._keras.state.training_state import with_dtype
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.callbacks._parts.checkpoint_file import Checkpoint, pack, unpack
+from tfdist.state.checkpoint_file import Checkpoint, pack, unpack
+from tfdist.state.training_state import with_dtype
 
 DTYPES = ["bfloat16", "float8_e4m3fn", "float8_e5m2"]
 

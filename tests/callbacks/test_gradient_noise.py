@@ -6,7 +6,7 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import GradientNoise
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation

@@ -3,16 +3,16 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.collectives.sums.test_sums import place_ranks
+from tests.comm.reducers.test_reducers import place_ranks
 from tests.harness import Layout, on_ranks
 from tests.training import dense, mlp, some_data
 from tfdist import HierarchicalStrategy
-from tfdist._extended.sums.noise_scale import NoiseScaleMeter
 from tfdist.callbacks import BatchSizeRamp, NoiseScaleMonitor
 from tfdist.data import rampable
-from tfdist.inputs.rows import take_rows
+from tfdist.data.batches import take_shard
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
+from tfdist.step.noise_scale import NoiseScaleMeter
 
 
 def linear():
@@ -65,7 +65,7 @@ def test_equal_to_a_twin_and_to_the_covariance():
             history = model.fit(x[:rows], y[:rows], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
             last = slice(rows - (rows % batch_size or batch_size), rows)
             gradients = row_gradients(model, x[last], y[last])
-            parts = [take_rows(tf.constant(gradients), index, replicas) for index in range(replicas)]
+            parts = [take_shard(tf.constant(gradients), index, replicas) for index in range(replicas)]
             np.testing.assert_allclose(
                 history["noise_scale"], twin(list(map(np.asarray, parts))), rtol=1e-3, err_msg=f"{name} {rows}"
             )

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.training import mlp, some_data
-from tfdist._keras.optimizers.slots import forget
+from tfdist._compat.optimizers.slots import forget
 from tfdist.callbacks import LearningRateWarmup, OptimizerHandover, OptimizerRestart
 from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
 

@@ -3,7 +3,7 @@ import numpy as np
 import pytest
 
 from tests.training import mlp, some_data
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerRestart
 from tfdist.optimizers import DGC, GlobalClip, LARS
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import (
     CosineAnnealing,
     CyclicalLearningRate,

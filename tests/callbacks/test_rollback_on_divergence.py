@@ -6,11 +6,11 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
-from tfdist._keras.state.callback_states import collect_numbers, restore_numbers
 from tfdist.callbacks import CosineAnnealing, LearningRateWarmup, RollbackOnDivergence
 from tfdist.callbacks.rollback_on_divergence import Divergence
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
+from tfdist.state.callback_states import collect_numbers, restore_numbers
 
 X, Y = some_data(rows=48)
 

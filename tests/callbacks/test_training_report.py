@@ -18,7 +18,7 @@ from tfdist import HierarchicalStrategy
 from tfdist.callbacks import LearningRateWarmup, TrainingReport
 from tfdist.callbacks._parts.report_writers import panels_of
 from tfdist.callbacks.training_report import tell_input
-from tfdist.communicators.tcp.ports import free_ports
+from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 
@@ -149,7 +149,7 @@ class LateAfterEpoch(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy
         time.sleep(0.5 if strategy.is_chief and epoch else 0)
-        strategy.extended.ranks.meet(lambda: "end an epoch")
+        strategy.extended.group.barrier(lambda: "end an epoch")
 
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
@@ -166,7 +166,7 @@ def test_parts_of_a_step():
     assert last["wait_s"] > 0.06 if strategy.is_chief else last["wait_s"] < last["step_s"]
     gradients = 4 * sum(int(np.prod(v.shape)) for v in model.trainable_variables)
     assert gradients <= last["handed_bytes"] <= gradients + 200  # and the metrics
-    assert strategy.extended.ranks._executor.clock is None
+    assert strategy.extended.group._executor.clock is None
     if strategy.is_chief:  # TensorBoard shows the ranks beside each other
         found = [scalars(folder / f"rank-{rank}")["step_s"][-1] for rank in range(2)]
         assert found[0] == pytest.approx(last["step_s"])

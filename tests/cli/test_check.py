@@ -14,8 +14,8 @@ from tfdist.cli.app import app
 from tfdist.cli.facts import Facts, read_answer, read_packages, Trial, try_launcher
 from tfdist.cli.probe import MARK, probe, read_interfaces
 from tfdist.cli.start import Job
-from tfdist.communicators.communicator import create_communicator
-from tfdist.launch import KEY
+from tfdist.cluster.launch import KEY
+from tfdist.comm.backends.communicator import create_communicator
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_one_rank_alone():
 
 def test_a_sum_that_is_wrong_is_noticed(monkeypatch):
     communicator = create_communicator("local")
-    monkeypatch.setattr(communicator.engine, "all_reduce", lambda tensors, name: [tensor + 1e-3 for tensor in tensors])
+    monkeypatch.setattr(communicator.backend, "all_reduce", lambda tensors, name: [tensor + 1e-3 for tensor in tensors])
     assert not probe(communicator)["sum_is_right"]
 
 
@@ -81,7 +81,7 @@ def test_a_host_whose_name_has_no_address(tmp_path):
     skip_unless_installed("horovod")
     if os.geteuid() != 0 or shutil.which("unshare") is None:
         pytest.skip("a host name of one's own needs root and unshare")
-    program = "from tfdist.communicators.horovod.engine import connect; connect(None)"
+    program = "from tfdist.comm.backends.horovod.backend import connect; connect(None)"
     words = ["unshare", "--uts", "sh", "-c", 'hostname no-such-name; exec "$@"', "sh", sys.executable, "-c", program]
     environ = launch_environ(tmp_path) | {"HOROVOD_CONTROLLER": "gloo"}
     result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=100, check=False)

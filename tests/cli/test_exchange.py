@@ -1,6 +1,6 @@
 from tests.harness import Layout, on_ranks
 from tfdist.cli.sources.costs import measure_exchange
-from tfdist.communicators.communicator import create_communicator
+from tfdist.comm.backends.communicator import create_communicator
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -7,9 +7,9 @@ from typer.testing import CliRunner
 from tests.harness import Layout, on_ranks
 from tfdist.cli.app import app
 from tfdist.cli.sources.gradients import gradient_bytes, gradient_shapes
-from tfdist.communicators.communicator import create_communicator
-from tfdist.communicators.messages.measure import measure_network
-from tfdist.topology import Topology
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.p2p.measure import measure_network
 
 NETWORK = {
     "inside": {"latency_s": 1e-5, "bytes_per_s": 1e10},
@@ -155,7 +155,7 @@ def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     assert 1e6 < network.inside.bytes_per_s < 1e12
     assert 1e7 < network.add_bytes_per_s < 1e13
     values = np.array([[network.inside.latency_s, network.inside.bytes_per_s, network.add_bytes_per_s]])
-    assert (np.diff(communicator.control.gather_array(values), axis=0) == 0).all()
+    assert (np.diff(communicator.control.all_gather_array(values), axis=0) == 0).all()
 
 
 def test_what_was_assumed_is_kept_with_the_network_and_the_users_own_rate_goes_before_it(files):

@@ -14,7 +14,7 @@ from tfdist.cli.app import app
 TFDIST = [sys.executable, "-c", "from tfdist.cli import main; main()"]
 SCRIPT = """
 import os, sys
-from tfdist.launch import read_launch
+from tfdist.cluster.launch import read_launch
 launch = read_launch(os.environ)
 if launch.rank == 0:
     print("RESULT", launch.size, sys.argv[1:], flush=True)
@@ -111,7 +111,7 @@ def test_a_script_runs_on_two_ranks(tmp_path):
 
 FAILING = """
 import os, signal, sys, time
-from tfdist.launch import read_launch
+from tfdist.cluster.launch import read_launch
 rank = read_launch(os.environ).rank
 print("hello of rank", rank, flush=True)
 if sys.argv[1] == "all":

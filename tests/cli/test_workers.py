@@ -17,7 +17,7 @@ import pytest
 from tests.harness import launch_environ, ROOT
 from tfdist.cli.start import Job
 from tfdist.cli.workers import _places, names_of, rank_command
-from tfdist.launch import FAILED_AFTER
+from tfdist.cluster.launch import FAILED_AFTER
 
 WORDS = ("python", "train.py", "--name", "two words; $HOME")
 SCRIPT = """

@@ -3,7 +3,7 @@
 import pathlib
 import zipfile
 
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 
 FIXTURES = pathlib.Path(__file__).parent / "fixtures"
 RELEASES = sorted({path.name.partition("-")[0] for path in FIXTURES.glob("*.zip")})

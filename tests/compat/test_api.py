@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 import tfdist.collectives
 from tests.compat import public_api
 from tests.compat.releases import archive, RELEASES, unpack
-from tfdist._deprecated import MOVED_MODULES, RENAMED_ARGUMENTS
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.deprecated import MOVED_MODULES, RENAMED_ARGUMENTS
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerHandover, OptimizerRestart, PolynomialDecay
 from tfdist.cli.app import app
 from tfdist.pipeline import schedule

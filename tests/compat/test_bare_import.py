@@ -9,7 +9,7 @@ import keras
 import pytest
 
 from tests.compat.releases import unpack
-from tfdist._registration import SERIALIZABLE
+from tfdist._compat.registration import SERIALIZABLE
 
 TFDIST_FIRST = """
 import tfdist

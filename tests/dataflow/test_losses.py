@@ -11,7 +11,7 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.steps import assert_as_one_process, BATCH, CHANGES, errors, GRAPH_LOSSES, logged, LOSSES, replicas, train_heads, X, Y
 from tests.training import dense
-from tfdist.dataflow.errors import UnsupportedStepError
+from tfdist.errors import UnsupportedStepError
 
 
 @on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))

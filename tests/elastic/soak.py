@@ -209,7 +209,7 @@ class Job:
         """What is not as if it had been left alone."""
         import numpy as np
 
-        from tfdist.callbacks._parts.checkpoint_file import newest
+        from tfdist.state.checkpoint_file import newest
 
         weights = [np.load(file) for file in self.folder.glob("weights*.npz")]
         lines = list(csv.DictReader(open(self.folder / "log.csv")))

@@ -13,8 +13,8 @@ pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 RANK = """
 import sys
 import numpy as np
-from tfdist.communicators.tcp.elastic_mesh import ElasticMesh
-from tfdist.communicators.tcp.engine import create_elastic_engine
+from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+from tfdist.comm.backends.tcp.backend import create_elastic_engine
 
 rank, places = int(sys.argv[1]), sys.argv[2].split(",")
 engine = create_elastic_engine(ElasticMesh(rank, places, 20.0))
@@ -22,7 +22,7 @@ print("ready", flush=True)
 size = 3
 while size == 3:
     try:
-        size = len(engine.control.gather_array(np.ones(1)))
+        size = len(engine.control.all_gather_array(np.ones(1)))
     except ConnectionError:
         try:
             engine.members.regroup("")

@@ -17,7 +17,7 @@ from tests.elastic.test_fit import some_rows
 from tests.harness import launch_environ, Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import TrainingReport
-from tfdist.launch import LEFT_OUT, TOO_FEW
+from tfdist.cluster.launch import LEFT_OUT, TOO_FEW
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
@@ -80,7 +80,7 @@ def wait_for(name):
 def test_who_was_left_out_writes_nothing_when_it_wakes():
     """The first rank stands still until the others are done: before a checkpoint, before the last one, and when a `fit` ends."""
     strategy = tfdist.distribute()
-    mesh, file = strategy.extended.elasticity.members.mesh, pathlib.Path("model.keras")
+    mesh, file = strategy.extended.runner.recovery.members.mesh, pathlib.Path("model.keras")
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
 

@@ -15,9 +15,9 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import BatchSizeRamp, LearningRateScaling
-from tfdist.communicators.tcp.transport import TcpTransport
+from tfdist.cluster.launch import JOINING
+from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.data import rampable
-from tfdist.launch import GUEST
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
@@ -120,7 +120,7 @@ def test_who_is_left_trains_as_one_process():
 def test_who_is_done_first_is_not_taken_for_lost():
     """Rank 0 sends its last message when a rank has ended that does not wait for it; the third had gone on alone."""
     strategy = tfdist.distribute()
-    pids = strategy.extended.ranks.gather_rows(np.array([os.getpid()])).ravel().tolist()
+    pids = strategy.extended.group.all_gather_stacked(np.array([os.getpid()])).ravel().tolist()
     x, y = some_rows(12)
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
@@ -182,8 +182,8 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
     own_log = own_file.with_suffix(".csv")
     found = train_long([Slow(), keras.callbacks.ModelCheckpoint(own_file), keras.callbacks.CSVLogger(own_log)])
     assert own_log.read_text().splitlines()[-1].startswith("23,")
-    assert strategy.extended.ranks.gather_rows(np.array([own_file.exists()])).tolist() == [[1], [1], [1]]
-    assert not strategy.extended.ranks.has_constants
+    assert strategy.extended.group.all_gather_stacked(np.array([own_file.exists()])).tolist() == [[1], [1], [1]]
+    assert not strategy.extended.group.has_constants
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
@@ -228,7 +228,7 @@ def check_later_fit(kind):
     expected = once(f"elastic later fit {kind}", lambda: train_twice(kind))
     strategy = tfdist.distribute()
     has_begun = pathlib.Path("has_begun")
-    while GUEST in os.environ and not has_begun.exists():
+    while JOINING in os.environ and not has_begun.exists():
         time.sleep(0.1)  # or it might join an earlier one
     found = train_twice(kind, [Slow(most=2), keras.callbacks.LambdaCallback(on_train_begin=lambda logs: has_begun.touch())])
     assert strategy.size == 2
@@ -248,14 +248,14 @@ def test_who_joins_shuffles_data_to_train_and_to_validate_on_as_the_others_do():
 
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_who_trains_otherwise_is_not_let_in():
-    is_guest, refused = GUEST in os.environ, pathlib.Path("refused")
+    is_joining, refused = JOINING in os.environ, pathlib.Path("refused")
     tfdist.distribute()
     x, y = some_rows(32)
     model = keras.Sequential([keras.layers.Dense(1)])
     model.compile("sgd", "mse")
     model.fit(x, y, batch_size=16, verbose=0)
-    model.compile(keras.optimizers.SGD(0.1 if is_guest else 0.2), "mae" if is_guest else "mse")
-    if is_guest:
+    model.compile(keras.optimizers.SGD(0.1 if is_joining else 0.2), "mae" if is_joining else "mse")
+    if is_joining:
         with pytest.raises(tfdist.RankMismatchError, match="as rank 1: loss: 'mse' on rank 0, 'mae' on rank 1. Check"):
             model.fit(x, y, batch_size=16, epochs=2000, verbose=0)
         refused.touch()
@@ -283,7 +283,7 @@ def test_the_batch_grows_with_the_ranks():
     assert strategy.size == 3
     assert history["batch_size"][-1] == 24
     assert rates[-1] == pytest.approx(0.015)
-    weights = strategy.extended.ranks.gather_rows(np.concatenate([w.ravel() for w in model.get_weights()]))
+    weights = strategy.extended.group.all_gather_stacked(np.concatenate([w.ravel() for w in model.get_weights()]))
     np.testing.assert_array_equal(weights, weights[[0, 0, 0]])
 
 
@@ -306,6 +306,6 @@ def test_what_knows_the_number_of_ranks_is_built_anew():
     expected = once("elastic whole batches", train_on_whole_batches)
     strategy = tfdist.distribute()
     found = train_on_whole_batches([Death(5 if strategy.rank == 1 else 99, "callback")])
-    assert strategy.extended.elasticity.traced == 1
+    assert strategy.extended.runner.recovery.traced == 1
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)

@@ -7,8 +7,8 @@ from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
-from tfdist._keras.optimizers.rates import rate_variable
-from tfdist._keras.optimizers.slots import forget
+from tfdist._compat.optimizers.learning_rate import rate_variable
+from tfdist._compat.optimizers.slots import forget
 from tfdist.callbacks import GradientNoise, LearningRateWarmup
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import Blend, DGC, GradientAccumulation

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply
 from tfdist import HierarchicalStrategy
-from tfdist._keras.variables import unwrap
+from tfdist._compat.variables import unwrap
+from tfdist.comm.process_group import group_of
 from tfdist.optimizers import DGC, dgc
-from tfdist.ranks.ranks import ranks_of
 
 SHAPE = (20, 30)
 
@@ -207,7 +207,7 @@ def step_under(strategy, optimizer, w):
 
 def total_kept(strategy, optimizer, w):
     own = kept(optimizer, w)
-    return ranks_of(strategy).gather_rows(own).sum(0)
+    return group_of(strategy).all_gather_stacked(own).sum(0)
 
 
 @on_ranks(Layout(1, 2), Layout(2, 2, "horovod"), Layout(4, 1, "mpi"))
@@ -226,7 +226,7 @@ def test_over_ranks_nothing_is_lost():
             weights = strategy.experimental_local_results(w)
             np.testing.assert_allclose(weights[0].numpy() - total_kept(strategy, optimizer, w), expected, atol=1e-4)
             for copy in weights:  # the same bits everywhere
-                everywhere = ranks_of(strategy).gather_rows(copy.numpy())
+                everywhere = group_of(strategy).all_gather_stacked(copy.numpy())
                 assert (everywhere == weights[0].numpy()).all()
         assert (total_kept(strategy, optimizer, w) == 0).all() == (1 - sparsity >= 1 / strategy.size)
     # What each rank has is clipped to the norm over the square root of their number.
@@ -287,13 +287,13 @@ def test_files_hold_what_a_rank_keeps():
     assert not said.lines
     # One file for all: what the other rank kept is dropped, what this one kept is there once.
     variables = optimizer.variables() if callable(optimizer.variables) else optimizer.variables
-    strategy.extended.new_variables.broadcast([unwrap(variable) for variable in variables])
+    strategy.extended.runner.initial_values.broadcast([unwrap(variable) for variable in variables])
     np.testing.assert_array_equal(kept(optimizer, w), mine)
-    of_rank_0 = {key: strategy.extended.ranks.broadcast_array(np.asarray(value)) for key, value in store.items()}
+    of_rank_0 = {key: strategy.extended.group.broadcast_array(np.asarray(value)) for key, value in store.items()}
     loaded.load_own_variables(of_rank_0)
     assert [line[:40] for line in said.lines] == ["WARNING: What rank 0 of 2 had not sent g"] * strategy.rank
     total = total_kept(strategy, loaded, w)
-    np.testing.assert_array_equal(total, strategy.extended.ranks.broadcast_array(mine))
+    np.testing.assert_array_equal(total, strategy.extended.group.broadcast_array(mine))
 
 
 def test_tensorflow_strategies_with_several_processes_are_refused():
@@ -305,7 +305,7 @@ def test_tensorflow_strategies_with_several_processes_are_refused():
         extended = Extended()
 
     with pytest.raises(ValueError, match=r"needs tfdist.HierarchicalStrategy. Received: SeveralProcesses"):
-        _ = ranks_of(SeveralProcesses()).size
+        _ = group_of(SeveralProcesses()).size
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 
@@ -48,9 +48,9 @@ def test_equals_one_process():
 def test_nothing_is_sent_but_in_the_last_batch():
     strategy = HierarchicalStrategy(algorithm="engine")
     sums = []
-    control = strategy.extended.ranks._executor._engine.control  # sums what is short
-    plain = control.sum_array
-    control.sum_array = lambda array: sums.append(array.size) or plain(array)
+    control = strategy.extended.group._executor._backend.control  # sums what is short
+    plain = control.all_reduce_array
+    control.all_reduce_array = lambda array: sums.append(array.size) or plain(array)
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(50)])
         model.compile(GradientAccumulation(keras.optimizers.SGD(0.1), 4), "mse")

@@ -7,7 +7,7 @@ from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy, mixed_precision
-from tfdist._keras.variables import unwrap
+from tfdist._compat.variables import unwrap
 from tfdist.optimizers import LARS
 
 

@@ -7,8 +7,8 @@ import tensorflow as tf
 
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
-from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.variables import unwrap
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers

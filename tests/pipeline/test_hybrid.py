@@ -13,7 +13,7 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
 from tests.references import once
 from tests.training import dense, some_data
-from tfdist._keras.variables import first_copy, unwrap
+from tfdist._compat.variables import first_copy, unwrap
 from tfdist.pipeline import pipeline_model, PipelineModel
 
 L = keras.layers
@@ -113,7 +113,7 @@ def test_statistics_are_those_of_all_ranks():
         strategy, model = pipelined(with_statistics, schedule)
         fit(model, data, batch_size=16)
         for value in model.model.get_weights():
-            rows = strategy.extended.ranks.gather_rows(value)
+            rows = strategy.extended.group.all_gather_stacked(value)
             np.testing.assert_array_equal(rows[0], rows[1])
 
 

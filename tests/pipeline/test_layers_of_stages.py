@@ -9,12 +9,12 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
 from tfdist import mixed_precision
-from tfdist._keras.models.pipelines import loss_scale
-from tfdist._keras.optimizers.kinds import scales_loss
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.optimizers.capabilities import scales_loss
 from tfdist.cli.sources.layers import measure_layers
 from tfdist.optimizers import GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
+from tfdist.pipeline.layers.keras_versions import loss_scale
 from tfdist.pipeline.pipeline_model import SCHEDULES
 from tfdist.pipeline.stages import Stages
 

@@ -6,8 +6,8 @@ import pytest
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.integration.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
 from tests.references import once
-from tests.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
 from tests.training import dense
 from tfdist.pipeline import PipelineModel
 

@@ -11,7 +11,7 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.references import once
 from tests.training import some_data
-from tfdist._keras.variables import first_copy, unwrap
+from tfdist._compat.variables import first_copy, unwrap
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
 
@@ -91,7 +91,7 @@ def test_files_and_callbacks():
     losses = fit(model, data, callbacks=[Read(), save, weights], epochs=4)["loss"]
     assert losses[-1] < losses[0]
     for weight in model.model.get_weights():
-        rows = strategy.extended.ranks.gather_rows(weight)
+        rows = strategy.extended.group.all_gather_stacked(weight)
         np.testing.assert_array_equal(rows[0], rows[1])
     saved = keras.models.load_model(pathlib.Path("model.keras"))
     assert_close(saved.model.get_weights(), model.model.get_weights(), 0)
@@ -166,9 +166,9 @@ def test_half_precision_skips_a_step_on_all_ranks_or_none():
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(0.01), initial_scale=2.0**20)
     strategy, model = over(2, schedule="1f1b", optimizer=optimizer)
     fit(model, data, batch_size=12)
-    scales = strategy.extended.ranks.gather_rows(np.array([optimizer.scale]))
+    scales = strategy.extended.group.all_gather_stacked(np.array([optimizer.scale]))
     assert scales[0] == scales[1] < 2.0**20
-    steps = strategy.extended.ranks.gather_rows(np.array([int(model.optimizer.iterations.numpy())]))
+    steps = strategy.extended.group.all_gather_stacked(np.array([int(model.optimizer.iterations.numpy())]))
     assert steps[0] == steps[1]
     with pytest.raises(ValueError, match="a loss scale needs the gradients of all stages"):
         fit(over(2, schedule="stale")[1], data)

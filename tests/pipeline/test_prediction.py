@@ -8,9 +8,9 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
-from tfdist._keras.optimizers.rates import velocities
-from tfdist._keras.variables import unwrap
-from tfdist._keras.version import KERAS_3
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.optimizers.learning_rate import velocities
+from tfdist._compat.variables import unwrap
 from tfdist.optimizers import DGC, GlobalClip, LARS
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.prediction import predict_weights, smoothed_update

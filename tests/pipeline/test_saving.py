@@ -12,8 +12,8 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.training import some_data
 from tfdist import callbacks
-from tfdist._keras.running.calls import is_jit_compiled
-from tfdist._keras.variables import all_variables, unwrap
+from tfdist._compat.calls import is_jit_compiled
+from tfdist._compat.variables import all_variables, unwrap
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.pipeline_model import SCHEDULES
 

@@ -65,4 +65,4 @@ def test_others_join_between_rounds():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(4), elastic=True)
     model = train(strategy, 16, [Slow()])
     assert strategy.size == 3
-    assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(v.numpy() for v in strategy.extended.apart.outer_slots())])
+    assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(v.numpy() for v in strategy.extended.runner.sync.variables())])

@@ -106,7 +106,7 @@ def test_a_round_that_was_cut_off_is_done_again():
         """Ends as if killed, in the third round."""
 
         def on_train_batch_begin(self, batch, logs=None):
-            if strategy.extended.apart.exchanges == 2 and batch == 1:
+            if strategy.extended.runner.sync.exchanges == 2 and batch == 1:
                 raise KeyboardInterrupt
 
     strategy = None

@@ -14,7 +14,7 @@ from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.collectives import executor
+from tfdist.comm import executor
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
 LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
@@ -81,8 +81,8 @@ def test_rounds_are_those_of_the_rule():
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
         model.compile(keras.optimizers.SGD(0.05), "mse")
-    meetings, meet = [], strategy.extended.ranks.meet_after_steps
-    strategy.extended.ranks.meet_after_steps = lambda purpose, rows: meetings.append(purpose()) or meet(purpose, rows)
+    meetings, barrier = [], strategy.extended.group.round_barrier
+    strategy.extended.group.round_barrier = lambda purpose, rows: meetings.append(purpose()) or barrier(purpose, rows)
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
     parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's rows lie side by side
     expected, exchanges = rule(x, y, np.ones((6, 1)), parts, 3, 12, 0.05, 0.9)

@@ -11,8 +11,8 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows, train
 from tests.training import assert_equal_on_all_ranks
-from tfdist._keras.state.training_state import training_variables
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.state.training_state import training_variables
 from tfdist.sync import BoundedStaleness, DiLoCo, FederatedAveraging, LocalSGD
 
 

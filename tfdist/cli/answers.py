@@ -148,7 +148,7 @@ def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, networ
     """How to divide these ranks into pipelines; the model's layers are run for it."""
     from tfdist.cli.sources.gradients import load_model
     from tfdist.cli.sources.layers import measure_layers  # it starts TensorFlow
-    from tfdist.devices import known_devices
+    from tfdist.cluster.devices import known_devices
     from tfdist.pipeline.layouts import predict_layouts
 
     profile = measure_layers(load_model(model))

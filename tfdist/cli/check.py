@@ -9,10 +9,10 @@ import rich.markup
 import rich.table
 import typer
 
+from tfdist._compat.versions import name_stack
 from tfdist.cli.facts import collect, Facts, Trial
 from tfdist.cli.findings import find
 from tfdist.cli.start import Job
-from tfdist.versions import name_stack
 
 _COLOURS = {"failure": "bold red", "warning": "yellow", "note": "dim"}
 

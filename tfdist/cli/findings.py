@@ -3,9 +3,9 @@
 import dataclasses
 from collections.abc import Iterator
 
+from tfdist._compat.versions import name_stack, STACKS
 from tfdist.cli.facts import Facts, Trial
-from tfdist.engines import LAUNCHERS
-from tfdist.versions import name_stack, STACKS
+from tfdist.cluster.backends import LAUNCHERS
 
 _SHARED_BYTES = 256 * 2**20
 _SLOW_MBIT = 10_000

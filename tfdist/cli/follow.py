@@ -15,7 +15,7 @@ from typing import Any, IO
 
 from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
-from tfdist.launch import LEFT_OUT, NOBODY_LEFT
+from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT
 
 _PATIENCE_S = 1.0
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tfdist._deprecated import warn_of_fusion_bytes
+from tfdist._compat.deprecated import warn_of_fusion_bytes
 from tfdist.cli import answers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network

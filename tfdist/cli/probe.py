@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from tfdist.communicators.communicator import Communicator, create_communicator
-from tfdist.communicators.control import Control
+from tfdist.comm.backends.communicator import Communicator, create_communicator
+from tfdist.comm.backends.control_plane import ControlPlane
 
 MARK = "tfdist-probe "
 _SUM_BYTES = 2**23
@@ -35,24 +35,24 @@ def probe(communicator: Communicator) -> dict[str, Any]:
     """Sums some times; returns what came of it, which is the same on all ranks.
 
     Returns:
-        `engine`, the library that it `sums_by`, the number of `ranks`, `sum_is_right`, `sum_s` for `sum_bytes` (median of 5),
+        `backend`, the library that it `sums_by`, the number of `ranks`, `sum_is_right`, `sum_s` for `sum_bytes` (median of 5),
         `bytes_per_s` that leave a rank if it sums by a ring, and the interfaces of the `hosts` by their names.
     """
     import tensorflow as tf
 
-    control, engine = communicator
+    control, backend = communicator
     expected = control.size * (control.size + 1) / 2
     values = tf.fill([_SUM_BYTES // 4], np.float32(control.rank + 1))
     times_s = []
     for index in range(_REPEATS):
-        control.gather_array(np.zeros([1], np.int64))
+        control.all_gather_array(np.zeros([1], np.int64))
         begin_s = time.perf_counter()
-        total = engine.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
+        total = backend.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
         times_s.append(time.perf_counter() - begin_s)
     sum_s = statistics.median(times_s)
     return {
-        "engine": engine.name,
-        "sums_by": _library(engine.name),
+        "engine": backend.name,
+        "sums_by": _library(backend.name),
         "ranks": control.size,
         "sum_is_right": bool((total == expected).all()),
         "sum_s": sum_s,
@@ -62,19 +62,19 @@ def probe(communicator: Communicator) -> dict[str, Any]:
     }
 
 
-def _library(engine: str) -> str:
+def _library(backend: str) -> str:
     """What the engine is built on."""
-    if engine == "horovod":
+    if backend == "horovod":
         return "NCCL" if sys.modules["horovod.tensorflow"].nccl_built() else "Gloo"
-    if engine == "mpi":
+    if backend == "mpi":
         return str(sys.modules["mpi4py.MPI"].Get_library_version().split(",")[0])
-    return "TCP" if engine == "tensorflow" else "nothing"
+    return "TCP" if backend == "tensorflow" else "nothing"
 
 
-def _gather_hosts(control: Control) -> dict[str, list[dict[str, Any]]]:
+def _gather_hosts(control: ControlPlane) -> dict[str, list[dict[str, Any]]]:
     line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
-    lines = control.gather_array(line).tobytes().splitlines()
-    return dict(zip(control.gather_host_names(), map(json.loads, lines), strict=True))
+    lines = control.all_gather_array(line).tobytes().splitlines()
+    return dict(zip(control.all_gather_host_names(), map(json.loads, lines), strict=True))
 
 
 def _read(path: pathlib.Path) -> str:

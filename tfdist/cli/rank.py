@@ -19,7 +19,7 @@ import time
 from typing import Any, IO
 
 from tfdist.cli.output import encode_failure, MAX_LINES
-from tfdist.launch import FAILED_AFTER, Launch, LEFT_OUT, read_launch, SAVES
+from tfdist.cluster.launch import FAILED_AFTER, Launch, LEFT_OUT, read_launch, SAVES
 
 _LINE_LENGTH = 2_000
 _GRACE_S = 0.5  # when this process ends, mpirun ends rank 0, which may be about to say the same
@@ -68,7 +68,7 @@ def _pass_on(child: subprocess.Popen[Any], launch: Launch | None) -> list[int]:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
     # By these a script may save, as Slurm asks for. Other launchers than ours send them to the script as well.
-    is_ours = launch is not None and launch.engine == "tensorflow"
+    is_ours = launch is not None and launch.backend == "tensorflow"
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda number, frame: child.send_signal(number) if is_ours else None)
     return came

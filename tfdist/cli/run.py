@@ -16,9 +16,9 @@ import typer
 from tfdist.cli.follow import follow, remove_stale_session
 from tfdist.cli.places import first_hosts
 from tfdist.cli.start import choose_launcher, command, Job, read_hostfile, remarks, script_words
-from tfdist.engines import LAUNCHERS
-from tfdist.launch import KEY
-from tfdist.slurm import read_allocation
+from tfdist.cluster.backends import LAUNCHERS
+from tfdist.cluster.launch import KEY
+from tfdist.cluster.slurm import read_allocation
 
 # Of TensorFlow's C++ parts: warnings and errors, not how it was built. To them, each rank that is lost is worth 90 lines.
 _WARNINGS, _ERRORS = "1", "2"

@@ -5,7 +5,7 @@ import dataclasses
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from tfdist.launch import KEY, MIN_RANKS
+from tfdist.cluster.launch import KEY, MIN_RANKS
 
 # What a script may need on other hosts; horovodrun takes the whole environment along by itself.
 _CARRIED = ("CUDA_", "HOROVOD_", "KERAS_", "LD_LIBRARY_PATH", "NCCL_", "OMP_", "PATH", "PYTHON", "TF_", "TFDIST_", "XLA_")
@@ -117,7 +117,7 @@ def command(
 
     Args:
         job: What is to run.
-        launcher: "none", or a launcher of `tfdist/engines.py`.
+        launcher: "none", or a launcher of `tfdist/cluster/backends.py`.
         python: The interpreter for the script.
         program: The launcher's path. Open MPI finds its own files on the other hosts by it.
         environ: The environment, for what must be carried to other hosts.

@@ -23,8 +23,8 @@ from typing import Any
 from tfdist.cli.places import discover, Places
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.start import carried, Job
-from tfdist.communicators.tcp.ports import free_ports
-from tfdist.launch import FAILED_AFTER, GUEST, KEY, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, PATIENCE, secret, TOO_FEW
+from tfdist.cluster.launch import FAILED_AFTER, JOINING, KEY, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, PATIENCE, secret, TOO_FEW
+from tfdist.comm.backends.tcp.ports import free_ports
 
 _GRACE_S = 3.0  # what another rank has to say why it fails as well
 _SAVING_S = 600.0  # of ranks that are left, but too few
@@ -75,7 +75,7 @@ def rank_command(job: Job, places: Sequence[str], ports: Sequence[int], rank: in
     addresses = [f"{name}:{port}" for name, port in zip(names_of(job, places), ports, strict=True)]
     variables = {"TF_CONFIG": json.dumps({"cluster": {"worker": addresses}, "task": {"type": "worker", "index": rank}})}
     if rank >= job.size:
-        variables[GUEST] = "1"
+        variables[JOINING] = "1"
     if places[rank] in _here():
         return list(job.words), variables
     return _over_ssh(job, places[rank], {**carried(os.environ), **variables}), {}

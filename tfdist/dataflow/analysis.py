@@ -20,10 +20,10 @@ import tensorflow as tf
 from tfdist.dataflow import sizes
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, Value
 from tfdist.dataflow.dependence import Dependence, Form, unknown
-from tfdist.dataflow.errors import UnsupportedStepError
 from tfdist.dataflow.operations import as_recorded, can_replay, label_of, Operation, replay
 from tfdist.dataflow.propagation import Propagation
 from tfdist.dataflow.sources import Sources
+from tfdist.errors import UnsupportedStepError
 
 _BRANCHES, _LOOPS = (("If", "StatelessIf", "Case", "StatelessCase"), ("While", "StatelessWhile"))
 _CALLS = ("PartitionedCall", "StatefulPartitionedCall")

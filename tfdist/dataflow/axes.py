@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist.data.map_analysis import table
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.flow import Batched, Effect, Flow, static_axes
 from tfdist.dataflow.indexing import gather, scatter, SCATTERS, split, strided_slice
 from tfdist.dataflow.operations import Operation
-from tfdist.inputs.ops import table
 
 Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
 ELEMENTWISE = frozenset(

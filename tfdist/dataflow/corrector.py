@@ -12,10 +12,10 @@ import tensorflow as tf
 
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
-from tfdist.dataflow.dependence import Dependence, Form, unknown
-from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
+from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, unknown
 from tfdist.dataflow.operations import label, label_of
 from tfdist.dataflow.sources import Sources
+from tfdist.errors import UnsupportedStepError
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 _Result = TypeVar("_Result")

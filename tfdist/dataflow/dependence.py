@@ -18,6 +18,9 @@ import dataclasses
 import enum
 from collections.abc import Sequence
 
+OVERRIDE = 'give the strategy loss_reduction="mean" or "sum"'
+"""The remedy that the errors and warnings of the analysis name."""
+
 
 class Form(enum.Enum):
     """What a tensor is to the samples of a batch."""

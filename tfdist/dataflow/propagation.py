@@ -8,11 +8,11 @@ import tensorflow as tf
 
 from tfdist.dataflow import axes, linear, sizes
 from tfdist.dataflow.conversions import CannotConvertError, multiply, Value
-from tfdist.dataflow.dependence import common_constants, Dependence, Form, REDUCED, unknown
-from tfdist.dataflow.errors import OVERRIDE, UnsupportedStepError
+from tfdist.dataflow.dependence import common_constants, Dependence, Form, OVERRIDE, REDUCED, unknown
 from tfdist.dataflow.flow import Effect, Flow
 from tfdist.dataflow.indexing import SCATTERS
 from tfdist.dataflow.operations import Operation
+from tfdist.errors import UnsupportedStepError
 
 if TYPE_CHECKING:
     from tfdist.dataflow.analysis import Analysis

@@ -6,12 +6,12 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.optimizers.applying import apply_sums, build, deserialize
-from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, scales_loss, wants_local
-from tfdist._keras.optimizers.rates import rate_variable
-from tfdist._keras.optimizers.wrapper import Wrapper
-from tfdist._keras.variables import unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import apply_reduced, build, deserialize
+from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, scales_loss, wants_local
+from tfdist._compat.optimizers.learning_rate import rate_variable
+from tfdist._compat.variables import unwrap
+from tfdist.integration.optimizers.wrapper import Wrapper
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -68,13 +68,13 @@ class Blend(Wrapper):
     def create_variables(self, variables: list[Any]) -> None:
         build(self.second_optimizer, variables)
 
-    def apply_sums(self, sums: list[Any], variables: list[Any]) -> None:
+    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
         share = tf.identity(unwrap(self.second_share))
         before = _values(variables)
-        apply_sums(self.inner_optimizer, sums, variables)
+        apply_reduced(self.inner_optimizer, sums, variables)
         by_first = _values(variables)
         _assign(variables, before, self._set_second_rate)
-        apply_sums(self.second_optimizer, sums, variables)
+        apply_reduced(self.second_optimizer, sums, variables)
         _assign(variables, [_mix(*pair, share) for pair in zip(by_first, _values(variables), strict=True)])
 
     @property

@@ -9,14 +9,15 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.optimizers.optimizer import LocalOptimizer
-from tfdist._keras.state.ownership import own, ownership_of, PARTS
-from tfdist._keras.variables import first_copy, unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, unwrap
 from tfdist.arguments import check_known, check_number
+from tfdist.comm.process_group import group_of
+from tfdist.integration.optimizers.optimizer import LocalOptimizer
 from tfdist.optimizers.global_clip import clip
 from tfdist.optimizers.selection import join, select, split, to_wire
-from tfdist.ranks.ranks import ranks_of
+from tfdist.state.placement import PARTIAL, placement_of, set_placement
+from tfdist.step.runner import runner_of, StepRunner
 
 _log = logging.getLogger(__name__)
 _WIRE = {"float32": tf.float32, "float16": tf.float16}
@@ -116,23 +117,23 @@ class DGC(LocalOptimizer):
         sparse = [v for v, is_sparse in zip(variables, self._is_sparse, strict=True) if is_sparse]
         self.add_slots(variables, "residual", flat=True, only=self._is_sparse)
         for name in ("residual", "velocity") if self.momentum_correction else ("residual",):
-            own([self.slot(name, v) for v in sparse], PARTS)
+            set_placement([self.slot(name, v) for v in sparse], PARTIAL)
 
     def step(self, distribution: Any, gradients: list[Any], variables: list[Any], learning_rate: Any) -> None:
-        ranks = ranks_of(distribution)
+        runner = runner_of(distribution)
         # The sum over N ranks of gradients that differ at random is sqrt(N) times as long as one of them.
-        norms = [None if norm is None else norm / ranks.size**0.5 for norm in self._norms]
-        local = clip(ranks.sum_on_devices(gradients), *norms)
+        norms = [None if norm is None else norm / runner.group.size**0.5 for norm in self._norms]
+        local = clip(runner.context.sum_on_devices(gradients), *norms)
         pairs = list(zip(local, variables, strict=True))
         sparse = [(g, v) for g, v in pairs if self._is_sparse[self.index_of(v)]]
         dense = [(g, v) for g, v in pairs if not self._is_sparse[self.index_of(v)]]
         rate = tf.cast(learning_rate, tf.float32)
         for gradient, variable in sparse:
             self._remember(gradient, variable)
-        for total, (_, variable) in zip(ranks.sum_over_ranks([g for g, _ in dense]), dense, strict=True):
+        for total, (_, variable) in zip(runner.exchange_dense([g for g, _ in dense]), dense, strict=True):
             self._move(distribution, variable, total, rate, with_momentum=True)
         if sparse:
-            self._exchange(distribution, ranks, [v for _, v in sparse], rate)
+            self._exchange(distribution, runner, [v for _, v in sparse], rate)
 
     def get_config(self) -> dict[str, Any]:
         clipnorm, global_clipnorm = self._norms
@@ -145,23 +146,23 @@ class DGC(LocalOptimizer):
 
     def save_own_variables(self, store: Any) -> None:
         super().save_own_variables(store)
-        ranks = ranks_of(self._distribution_strategy)
-        store[_KEY] = np.array([ranks.rank, ranks.size])
+        group = group_of(self._distribution_strategy)
+        store[_KEY] = np.array([group.rank, group.size])
 
     def load_own_variables(self, store: Any) -> None:
         found = {key: store[key] for key in store.keys() if key != _KEY}  # Keras's store has no iterator
         super().load_own_variables(found)
-        ranks = ranks_of(self._distribution_strategy)
+        group = group_of(self._distribution_strategy)
         rank, size = (int(number) for number in store[_KEY]) if _KEY in store.keys() else (0, 1)
-        if (rank, size) == (ranks.rank, ranks.size):
+        if (rank, size) == (group.rank, group.size):
             return
         _log.warning(
             "What rank %d of %d had not sent goes to rank %d of %d; what other ranks had not sent is in their files, or dropped.",
-            rank, size, rank % ranks.size, ranks.size,
+            rank, size, rank % group.size, group.size,
         )  # fmt: skip
-        if rank % ranks.size != ranks.rank:
+        if rank % group.size != group.rank:
             for variable in map(unwrap, self._variables):
-                if ownership_of(variable) is PARTS:
+                if placement_of(variable) is PARTIAL:
                     variable.assign(tf.zeros_like(variable))
 
     def _remember(self, gradient: Any, variable: Any) -> None:
@@ -180,30 +181,30 @@ class DGC(LocalOptimizer):
             use_nesterov=self.nesterov,
         )
 
-    def _exchange(self, distribution: Any, ranks: Any, variables: list[Any], rate: Any) -> None:
+    def _exchange(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any) -> None:
         stages = [*self.rampup, self.sparsity]
         # Values and their indices of all ranks would be more than the whole gradient.
-        whole = [(1 - sparsity) * ranks.size >= 1 for sparsity in stages]
+        whole = [(1 - sparsity) * runner.group.size >= 1 for sparsity in stages]
         stage = tf.minimum(tf.cast(self.iterations_now(), tf.int32) // self.rampup_steps, len(stages) - 1)
-        send_whole = functools.partial(self._send_whole, distribution, ranks, variables, rate)
-        send_some = functools.partial(self._send_some, distribution, ranks, variables, rate, 1.0 - tf.gather(stages, stage))
+        send_whole = functools.partial(self._send_whole, distribution, runner, variables, rate)
+        send_some = functools.partial(self._send_some, distribution, runner, variables, rate, 1.0 - tf.gather(stages, stage))
         if len(set(whole)) == 1:
             (send_whole if whole[0] else send_some)()
         else:
             tf.cond(tf.gather(whole, stage), send_whole, send_some)
 
-    def _send_whole(self, distribution: Any, ranks: Any, variables: list[Any], rate: Any) -> None:
+    def _send_whole(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any) -> None:
         residuals = [first_copy(self.slot("residual", variable)) for variable in variables]
-        totals = ranks.sum_over_ranks([residual.read_value() for residual in residuals])
+        totals = runner.exchange_dense([residual.read_value() for residual in residuals])
         for total, residual, variable in zip(totals, residuals, variables, strict=True):
             residual.assign(tf.zeros_like(residual))
             self._move(distribution, variable, total, rate, with_momentum=not self.momentum_correction)
 
-    def _send_some(self, distribution: Any, ranks: Any, variables: list[Any], rate: Any, density: Any) -> None:
+    def _send_some(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any, density: Any) -> None:
         offset = tf.cast(self.iterations_now(), tf.int32)
         chosen = [self._choose(variable, density, offset) for variable in variables]
         lengths = [unwrap(variable).shape.num_elements() for variable in variables]
-        received = split(ranks.gather_over_ranks(join(chosen, lengths)), _WIRE[self.values], lengths)
+        received = split(runner.exchange_sparse(join(chosen, lengths)), _WIRE[self.values], lengths)
         for (indices, values), variable in zip(received, variables, strict=True):
             if self.momentum_correction:
                 self._move_some(distribution, variable, indices, tf.cast(rate, values.dtype) * values)

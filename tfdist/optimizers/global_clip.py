@@ -4,11 +4,11 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.optimizers.applying import apply_sums
-from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, clips, scales_loss, wants_local
-from tfdist._keras.optimizers.wrapper import Wrapper
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import apply_reduced
+from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, clips, scales_loss, wants_local
 from tfdist.arguments import check_number
+from tfdist.integration.optimizers.wrapper import Wrapper
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -60,8 +60,8 @@ class GlobalClip(Wrapper):
         self._norms = (clipnorm, global_clipnorm)
         self.needs_all_gradients = global_clipnorm is not None
 
-    def apply_sums(self, sums: list[Any], variables: list[Any]) -> None:
-        apply_sums(self.inner_optimizer, clip(sums, *self._norms), variables)
+    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
+        apply_reduced(self.inner_optimizer, clip(sums, *self._norms), variables)
 
     def get_config(self) -> dict[str, Any]:
         clipnorm, global_clipnorm = self._norms

@@ -4,12 +4,12 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.optimizers.accumulation import accumulate
-from tfdist._keras.optimizers.applying import apply_local
-from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, scales_loss
-from tfdist._keras.optimizers.wrapper import Wrapper
-from tfdist._keras.variables import read_number
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import apply_local
+from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, scales_loss
+from tfdist._compat.variables import read_number
+from tfdist.integration.optimizers.keras_3 import accumulate
+from tfdist.integration.optimizers.wrapper import Wrapper
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -86,7 +86,7 @@ class GradientAccumulation(Wrapper):
         """How many batches' gradients wait for a step, and how many a step takes."""
         return int(read_number(self._batch)), int(read_number(self.steps))
 
-    def apply_sums(self, sums: list[Any], variables: list[Any]) -> None:
+    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
         raise ValueError("Gradients are accumulated in each replica, before they are summed.")
 
     def get_config(self) -> dict[str, Any]:

@@ -6,20 +6,21 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._extended.sums.gradients import merge_duplicates
-from tfdist._keras.layers.uses import alive, layers_of, note_uses
-from tfdist._keras.optimizers.applying import apply_sums, deserialize
-from tfdist._keras.optimizers.kinds import accumulates, check_optimizer, clips, scales_loss, wants_local
-from tfdist._keras.optimizers.loss_scale import KerasLossScaleOptimizer, scale_around
-from tfdist._keras.optimizers.nested import nested
-from tfdist._keras.optimizers.sharded import sum_for_owners
-from tfdist._keras.optimizers.wrapper import Wrapper
-from tfdist._keras.running.calls import current_call, is_jit_compiled
-from tfdist._keras.variables import first_copy, optimizers_of, unwrap, variable_path
-from tfdist._keras.version import keras
+from tfdist._compat.calls import current_call, is_jit_compiled
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import apply_reduced, deserialize
+from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, clips, scales_loss, wants_local
+from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.variables import first_copy, optimizers_of, unwrap, variable_path
 from tfdist.arguments import check_number
+from tfdist.comm.tensors import merge_duplicates
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.integration.optimizers.loss_scale import KerasLossScaleOptimizer, scale_around
+from tfdist.integration.optimizers.reduction import reduce_to_owners
+from tfdist.integration.optimizers.wrapper import Wrapper
 from tfdist.optimizers.kronecker.blocks import block_of
 from tfdist.optimizers.kronecker.curvature import Curvature, sum_over_owners
+from tfdist.optimizers.kronecker.layer_taps import alive, layers_of, note_uses
 
 _log = logging.getLogger(__name__)
 _SCHEDULED = ("damping", "kl_clip")
@@ -113,9 +114,9 @@ class KFAC(Wrapper):
             _log.info("K-FAC leaves these to %s: %s.", type(self.inner_optimizer).__name__, ", ".join(others))
 
     def apply_local(self, gradients: list[Any], variables: list[Any]) -> None:
-        self.apply_sums(sum_for_owners(gradients, variables), variables)
+        self.apply_reduced(reduce_to_owners(gradients, variables), variables)
 
-    def apply_sums(self, sums: list[Any], variables: list[Any]) -> None:
+    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
         given = {self.index_of(variable): merge_duplicates(total) for total, variable in zip(sums, variables, strict=True)}
         context = tf.distribute.get_replica_context()
         context.merge_call(lambda distribution: self._learn(distribution, given.keys()))
@@ -126,14 +127,13 @@ class KFAC(Wrapper):
             for index, value in zip((block.kernel, block.bias), block.split(matrix, scale), strict=False):
                 if index in given:
                     given[index] = tf.cast(value, given[index].dtype)
-        apply_sums(self.inner_optimizer, list(given.values()), variables)
+        apply_reduced(self.inner_optimizer, list(given.values()), variables)
 
     def _learn(self, distribution: Any, given: Collection[int]) -> None:
         """Updates factors and inverses where they are due; called once, outside of the replicas."""
         call = current_call()
-        if call is not None and is_jit_compiled(call.model):
-            raise ValueError("K-FAC inverts its factors outside of what XLA compiles: pass `jit_compile=False` to `compile`.")
         if call is not None:
+            check_compatible({Feature.XLA: is_jit_compiled(call.model), Feature.KFAC: True})
             _check_losses(call.model)
         around = self._around() if call is None else optimizers_of(call.model)
         scale = scale_around(self, around)

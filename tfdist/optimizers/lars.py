@@ -6,10 +6,10 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.optimizers.optimizer import Optimizer
-from tfdist._keras.variables import first_copy, variable_path
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, variable_path
 from tfdist.arguments import check_number
+from tfdist.integration.optimizers.optimizer import Optimizer
 
 # Biases, and the scale and centre of normalisation: few numbers, whose norms say nothing about a layer.
 _NO_LAYERS = (r"(^|/|_)(bias|gamma|beta|scale)$",)

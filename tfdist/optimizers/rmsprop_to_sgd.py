@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.optimizers.added_slots import with_added_slots
-from tfdist._keras.optimizers.optimizer import Optimizer
-from tfdist._keras.variables import unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.added_slots import with_added_slots
+from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
+from tfdist.integration.optimizers.optimizer import Optimizer
 
 
 @keras.saving.register_keras_serializable(package="tfdist")

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.models.graph import layer_calls
-from tfdist._keras.variables import first_copy, unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, unwrap
+from tfdist.pipeline.layers.graph import layer_calls
 from tfdist.pipeline.partition import partition
 
 _BATCH, _REPEATS = 32, 5

@@ -5,10 +5,10 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.models.masks import attach_mask, mask_of
-from tfdist._keras.models.pipelines import call_with_weights
-from tfdist._keras.variables import first_copy, unwrap, variable_path
+from tfdist._compat.variables import first_copy, unwrap, variable_path
 from tfdist.pipeline.cut import Cut
+from tfdist.pipeline.layers.keras_versions import call_with_weights
+from tfdist.pipeline.layers.masks import attach_mask, mask_of
 
 # What may stand between a weight and its use without being worth keeping.
 _VIEWS = ("Cast", "Identity")

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tfdist._keras.models.graph import layer_calls, LayerCall, model_ends
-from tfdist._keras.models.masks import accept_masks
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist.pipeline.layers.graph import layer_calls, LayerCall, model_ends
+from tfdist.pipeline.layers.masks import accept_masks
 from tfdist.pipeline.masks import find_masks, StageMasks
 
 

@@ -6,14 +6,14 @@ import logging
 
 import tensorflow as tf
 
-from tfdist._keras.running.user_code import has_user_code
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.user_code import has_user_code
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError
 from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.errors import UnsupportedStepError
 from tfdist.dataflow.operations import for_any_batch_size, label
 from tfdist.dataflow.sources import Sources
+from tfdist.errors import UnsupportedStepError
 
 _log = logging.getLogger(__name__)
 

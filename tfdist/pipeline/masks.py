@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist._keras.models.masks import mask_of
-from tfdist._keras.models.pipelines import call_with_weights
-from tfdist._keras.variables import first_copy, unwrap
-from tfdist._keras.version import keras
-from tfdist.ranks.ranks import ranks_of
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, unwrap
+from tfdist.comm.process_group import group_of
+from tfdist.pipeline.layers.keras_versions import call_with_weights
+from tfdist.pipeline.layers.masks import mask_of
 
 
 class StageMasks(NamedTuple):
@@ -57,7 +57,7 @@ def find_masks(
 
     # In training, layers may update variables or all-reduce, which needs a replica. The graph is never run.
     strategy = tf.distribute.get_strategy()
-    with tf.distribute.ReplicaContext(strategy, ranks_of(strategy).world.first_replica):
+    with tf.distribute.ReplicaContext(strategy, group_of(strategy).world.first_replica):
         tf.compat.v1.wrap_function(forward, [specs[i] for i in inputs])
     return found, mask_specs
 

@@ -10,28 +10,30 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._extended.stage_owners import stage_owners
-from tfdist._keras.models.copying import copy_on_devices, copy_weights
-from tfdist._keras.models.graph import inputs_of, layer_calls, output_names, outputs_like
-from tfdist._keras.models.pipelines import build_metrics
-from tfdist._keras.optimizers.applying import build
-from tfdist._keras.optimizers.loss_scale import is_keras_loss_scale
-from tfdist._keras.running.calls import watch_calls
-from tfdist._keras.running.fits import steps_of_execution
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import build
 from tfdist.arguments import check_known
-from tfdist.devices import default_devices, stage_devices
-from tfdist.inputs.marks import mark_of, numbered
+from tfdist.cluster.devices import default_devices, stage_devices
+from tfdist.cluster.notice import notice
+from tfdist.comm.process_group import group_of
+from tfdist.compatibility import check_compatible, Feature, Features
+from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.integration.fit.loop import steps_of_execution
+from tfdist.integration.fit.model_methods import patch_model_methods
+from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import stage_starts
-from tfdist.pipeline.checks import check_model, check_optimizer, check_same_number, check_stages, check_strategy
+from tfdist.pipeline.checks import check_same_number, check_stages, check_strategy
 from tfdist.pipeline.cut import cut
 from tfdist.pipeline.independence import warn_of_batch_dependence
-from tfdist.pipeline.microbatch_engine import MicrobatchEngine, PLANS
-from tfdist.pipeline.round_engine import RoundEngine
+from tfdist.pipeline.layers.copying import copy_on_devices, copy_weights
+from tfdist.pipeline.layers.graph import inputs_of, layer_calls, output_names, outputs_like
+from tfdist.pipeline.layers.keras_versions import build_metrics, has_own_train_step
+from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
+from tfdist.pipeline.stage_ranks import stage_ranks
 from tfdist.pipeline.stages import Stages
-from tfdist.ranks.notice import notice
-from tfdist.ranks.ranks import ranks_of
+from tfdist.step.features import optimizer_features
 
 _log = logging.getLogger(__name__)
 SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
@@ -99,31 +101,31 @@ class PipelineModel(keras.Model):
         check_known("schedule", schedule, SCHEDULES)
         if microbatches is not None and microbatches < 1:
             raise ValueError(f"`microbatches` must be 1 or more. Received: microbatches={microbatches}.")
-        watch_calls()
+        patch_model_methods()
         strategy = tf.distribute.get_strategy()
         check_strategy(strategy)
-        check_model(model)
+        check_compatible({Feature.PIPELINE: True, Feature.CUSTOM_STEP: has_own_train_step(model) and type(model).__name__})
         self.schedule, self.recompute = schedule, recompute
         self.has_strategy = tf.distribute.has_strategy()
         places = stage_devices(devices, strategy.devices if getattr(strategy, "pipelined", False) else default_devices())
-        owners = stage_owners(strategy)
+        owners = stage_ranks(strategy)
         if owners is not None:
             places = places * len(owners.pipelines[0])
-        if len(places) == 1 and ranks_of(strategy).rank == 0:
+        if len(places) == 1 and group_of(strategy).rank == 0:
             notice(
                 _log,
                 "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain model does.%s",
                 places[0],
-                " HierarchicalStrategy(pipelined=2) makes stages of processes." if ranks_of(strategy).size > 1 else "",
+                " HierarchicalStrategy(pipelined=2) makes stages of processes." if group_of(strategy).size > 1 else "",
             )
         self.microbatches = microbatches or len(places)
         calls = layer_calls(model)
-        if ranks_of(strategy).rank == 0 and ((schedule in PLANS and self.microbatches > 1) or ranks_of(strategy).size > 1):
+        if group_of(strategy).rank == 0 and ((schedule in PLANS and self.microbatches > 1) or group_of(strategy).size > 1):
             warn_of_batch_dependence(model)
         # The first rank's cut is that of all: measured times differ, and others that measure would slow it down.
-        measures = balance != "time" or ranks_of(strategy).rank == 0
+        measures = balance != "time" or group_of(strategy).rank == 0
         measured = json.dumps(stage_starts(model, len(places), balance if measures else "parameters"))
-        starts = json.loads(ranks_of(strategy).broadcast_bytes(measured.encode()))
+        starts = json.loads(group_of(strategy).broadcast_bytes(measured.encode()))
         check_same_number(len(starts), places)
         sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
         # What other ranks train has no place on this one's device.
@@ -156,10 +158,16 @@ class PipelineModel(keras.Model):
     def losses(self) -> Any:
         return super().losses if self._extra_losses is None else self._extra_losses
 
-    @property
-    def has_whole_epochs(self) -> bool:
-        """Whether a rank knows all weights, and no minibatch is under way, only between epochs."""
-        return self._hidden.owners is not None or (self.schedule not in PLANS and len(self._hidden.devices) > 1)
+    def tfdist_features(self) -> Features:
+        """What this model is in the table of `tfdist.compatibility`."""
+        is_over_ranks, is_asynchronous = self._hidden.owners is not None, self.schedule not in PLANS
+        return {
+            Feature.PIPELINE: self.schedule,
+            Feature.PIPELINE_OVER_RANKS: is_over_ranks,
+            Feature.ASYNC_PIPELINE: is_asynchronous and self.schedule,
+            # Only between epochs does a rank have all weights, and no minibatch in flight.
+            Feature.EPOCH_PIPELINE: is_over_ranks or (is_asynchronous and len(self._hidden.devices) > 1),
+        }
 
     @property
     def minibatches_under_way(self) -> int:
@@ -256,12 +264,12 @@ class PipelineModel(keras.Model):
         local, owners = self.distribute_strategy.experimental_local_results, self._hidden.owners
         if owners is not None and owners.place == 0 and self.distribute_strategy.check_input != "off":
             # What the first stages read is trained on; of several pipelines, each has a part.
-            self.distribute_strategy.extended.ranks.note_read(numbered(mark_of(batch), 1))
+            self.distribute_strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
         return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
 
     def _get_engine(self, batch: Any) -> Any:
         if self._hidden.engine is None:
-            check_optimizer(self.optimizer, self.schedule, over_ranks=self._hidden.owners is not None)
+            check_compatible(self.tfdist_features(), optimizer_features(self.optimizer))
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
@@ -274,9 +282,9 @@ class PipelineModel(keras.Model):
         build_metrics(self, batch)
         stages = Stages(self)
         if self.schedule in PLANS:
-            self._hidden.engine = MicrobatchEngine(stages, self.optimizer, self.microbatches, self.schedule)
+            self._hidden.engine = MicrobatchRunner(stages, self.optimizer, self.microbatches, self.schedule)
         else:
-            self._hidden.engine = RoundEngine(stages, self.optimizer, self.schedule)
+            self._hidden.engine = AsyncRunner(stages, self.optimizer, self.schedule)
 
 
 def _read_ahead(iterator: Any) -> Iterator[tuple[Any, bool]]:

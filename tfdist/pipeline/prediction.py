@@ -6,11 +6,11 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.models.pipelines import step_number
-from tfdist._keras.optimizers.nested import innermost
-from tfdist._keras.optimizers.slots import index_of
-from tfdist._keras.variables import first_copy, unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.nested import innermost
+from tfdist._compat.optimizers.slots import index_of
+from tfdist._compat.variables import first_copy, unwrap
+from tfdist.pipeline.layers.keras_versions import step_number
 
 
 def predict_weights(weights: Sequence[Any], updates: Sequence[Any], steps: int) -> list[Any]:

@@ -6,16 +6,16 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._extended.stage_owners import StageOwners
-from tfdist._keras.models.graph import inputs_of
-from tfdist._keras.models.pipelines import apply_as_step, loss_of, loss_scale, rescale, update_metrics
-from tfdist._keras.variables import hide_rows
-from tfdist.inputs.rows import count_rows, empty_like, take_rows
+from tfdist._compat.variables import hide_batch_size
+from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut, spec_of
-from tfdist.pipeline.line import Line
+from tfdist.pipeline.layers.graph import inputs_of
+from tfdist.pipeline.layers.keras_versions import apply_as_step, loss_of, loss_scale, rescale, update_metrics
+from tfdist.pipeline.links import Line
 from tfdist.pipeline.schedule import FORWARD, Slot
-from tfdist.ranks.ranks import ranks_of
+from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.step.runner import runner_of
 
 Batch = tuple[Any, Any, Any]
 
@@ -35,7 +35,7 @@ class Stages:
         self._model, self._strategy = model, model.distribute_strategy
         self._replicas = int(self._strategy.num_replicas_in_sync)
         self._cut: Cut = model._hidden.cut
-        self._owners: StageOwners | None = model._hidden.owners
+        self._owners: StageRanks | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
         self.line: Any = None if self._owners is None else Line(self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
@@ -67,7 +67,7 @@ class Stages:
         Its rows are a `share` of those of all pipelines; its loss counts as a `part` if others are trained on in the same step.
         """
         # Keras 3 takes the loss of a batch that is known to have no rows for a vector.
-        targets = _map(hide_rows, batch[1:])
+        targets = _map(hide_batch_size, batch[1:])
         self._like = _map(spec_of, targets)
         tensors = dict(zip(self._cut.inputs, inputs_of(self._model.model, batch[0]), strict=True))
         share, part = (tf.convert_to_tensor(each, tf.float32) for each in (share, part))
@@ -84,7 +84,7 @@ class Stages:
         """What goes back from the last stage: the loss's gradients; metrics learn what the outputs were."""
         outputs = [minibatch["tensors"][i] for i in self._cut.outputs]
         (y, sample_weight), scale = minibatch["targets"], loss_scale(self._model.optimizer)
-        with ranks_of(self._strategy).having_share(minibatch["share"]):
+        with runner_of(self._strategy).context.having_share(minibatch["share"]):
             with tf.GradientTape() as tape:
                 tape.watch(outputs)
                 loss = loss_of(self._model, outputs, y, sample_weight, minibatch["loss"])
@@ -96,8 +96,8 @@ class Stages:
 
     def count_nothing(self) -> None:
         """Lets metrics take part in a step whose outputs another rank has: all ranks sum what they have counted."""
-        targets = _map(lambda spec: hide_rows(empty_like(spec)), self._like)
-        outputs = {i: hide_rows(empty_like(self._cut.specs[i])) for i in self._cut.outputs}
+        targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
+        outputs = {i: hide_batch_size(empty_like(self._cut.specs[i])) for i in self._cut.outputs}
         self.turn({"tensors": outputs, "targets": targets, "loss": tf.zeros([]), "share": tf.zeros([]), "part": tf.ones([])})
 
     def turn_together(self, pieces: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -159,7 +159,7 @@ class Stages:
             return [(None, 0.0) if batch is None else part_of(batch, *place) for batch in batches]
         if self._owners is not None or self._replicas == 1:
             return [(batch, tf.ones([])) for batch in batches]
-        mine = tf.cast(tf.stack([0 if batch is None else count_rows(batch) for batch in batches]), tf.float32)
+        mine = tf.cast(tf.stack([0 if batch is None else count_samples(batch) for batch in batches]), tf.float32)
         return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._sum([mine])[0])), strict=True))
 
     def share_statistics(self) -> None:
@@ -188,8 +188,8 @@ class Stages:
 
 def part_of(batch: Batch, number: int, count: int) -> tuple[Any, Any]:
     """One of so many parts of a batch, and what its rows are of all."""
-    part = take_rows(batch, number, count)
-    mine, rows = (tf.cast(count_rows(each), tf.float32) for each in (part, batch))
+    part = take_shard(batch, number, count)
+    mine, rows = (tf.cast(count_samples(each), tf.float32) for each in (part, batch))
     return part, tf.math.divide_no_nan(mine, rows)
 
 

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from tfdist.compatibility import Feature, Features
+
 
 class Sync:
     """A way to exchange, whose settings must be the same on all ranks."""
@@ -13,6 +15,11 @@ class Sync:
         if outer is not None:  # Keras numbers optimizers in the order of their making
             found["outer_optimizer"] = {**outer.get_config(), "name": type(outer).__name__}
         return found
+
+    @property
+    def features(self) -> Features:
+        """What these settings are in the table of `tfdist.compatibility`."""
+        return dict.fromkeys((Feature.SYNC, Feature.STATEFUL_SYNC), type(self).__name__)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Sync) and self.get_config() == other.get_config()

@@ -7,6 +7,7 @@ from typing import get_args, Literal
 import numpy as np
 
 from tfdist.arguments import check_number
+from tfdist.compatibility import Feature, Features
 from tfdist.sync.base import Sync
 
 Compensation = Literal["delay", "rate"]
@@ -73,3 +74,7 @@ class BoundedStaleness(Sync):
         squares = gradient * gradient
         mean_square = squares if mean_square is None else _DECAY * mean_square + (1 - _DECAY) * squares
         return gradient + _LAMBDA / np.sqrt(mean_square + _EPSILON) * squares * (now - then), mean_square
+
+    @property
+    def features(self) -> Features:
+        return {**super().features, **dict.fromkeys((Feature.BACKGROUND_SYNC, Feature.STALE_GRADIENTS), type(self).__name__)}

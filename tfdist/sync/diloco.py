@@ -32,7 +32,7 @@ class DiLoCo(LocalSGD):
         self, every_steps: int = 500, start_step: int = 0, outer_optimizer: Any = None, scope: Scope = "ranks", fragments: int = 1
     ) -> None:
         if outer_optimizer is None:
-            from tfdist._keras.version import keras  # the class must be known before a program has chosen Keras's settings
+            from tfdist._compat.keras_version import keras  # the class must be known before a program has chosen Keras's settings
 
             outer_optimizer = keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)
         super().__init__(every_steps, start_step, outer_optimizer, scope, fragments)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tfdist.arguments import check_number
+from tfdist.compatibility import Feature, Features
 from tfdist.sync.base import check_outer_optimizer, Sync
 
 
@@ -70,3 +71,7 @@ class FederatedAveraging(Sync):
 
     def get_config(self) -> dict[str, Any]:
         return {**super().get_config(), "clients": None if self.clients is None else len(self.clients)}
+
+    @property
+    def features(self) -> Features:
+        return {**super().features, Feature.FEDERATED: True, Feature.PROXIMAL: self.proximal or None}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, get_args, Literal
 
 from tfdist.arguments import check_known, check_number
+from tfdist.compatibility import Feature, Features
 from tfdist.sync.base import check_outer_optimizer, Sync
 
 Scope = Literal["ranks", "hosts"]
@@ -60,3 +61,9 @@ class LocalSGD(Sync):
         check_known("scope", scope, get_args(Scope))
         self.every_steps, self.start_step, self.outer_optimizer = every_steps, start_step, outer_optimizer
         self.scope, self.fragments = scope, fragments
+
+    @property
+    def features(self) -> Features:
+        is_plain = (self.start_step, self.scope, self.fragments) == (0, "ranks", 1)
+        streams = {Feature.BACKGROUND_SYNC: self.fragments > 1 and f"fragments={self.fragments}"}
+        return {**super().features, **streams, Feature.STATEFUL_SYNC: not is_plain and self.get_config()}

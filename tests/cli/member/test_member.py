@@ -8,8 +8,8 @@ import keras
 import pytest
 
 from tests.harness import launch_environ
-from tfdist.communicators.tcp.ports import free_ports
-from tfdist.launch import KEY
+from tfdist.cluster.launch import KEY
+from tfdist.comm.backends.tcp.ports import free_ports
 
 pytest.importorskip("pysyncobj")
 

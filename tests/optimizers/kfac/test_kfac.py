@@ -9,8 +9,8 @@ from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import twin
 from tests.training import assert_same_training, train, train_ours, train_plain
 from tfdist import HierarchicalStrategy
-from tfdist._keras.optimizers.slots import slots_of
-from tfdist._keras.variables import copies
+from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variables import copies
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation, KFAC
 

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from tfdist.cli.start import script_words
-from tfdist.launch import KEY, secret
+from tfdist.cluster.launch import KEY, secret
 
 
 def member(

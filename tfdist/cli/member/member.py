@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from tfdist.cli.member.log import Log
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.workers import end_processes
-from tfdist.communicators.tcp.ports import free_ports
-from tfdist.launch import GUEST, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
+from tfdist.cluster.launch import JOINED, JOINING, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
+from tfdist.comm.backends.tcp.ports import free_ports
 
 _log = logging.getLogger(__name__)
 
@@ -140,5 +140,5 @@ class Member:
         founders = self._roster.founders
         workers = self._roster.addresses[: max(founders, number + 1)]
         config = {"cluster": {"worker": workers}, "task": {"type": "worker", "index": number}}
-        guest = {GUEST: "1"} if number >= founders else {}
+        guest = {JOINING: "1"} if number >= founders else {}
         return {"TF_CONFIG": json.dumps(config), MIN_RANKS: str(self._least), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2", **guest}

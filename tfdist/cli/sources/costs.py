@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist.collectives.kept import Kept
-from tfdist.collectives.sums.engine_sum import EngineSum
-from tfdist.collectives.sums.low_rank_sum import LowRankSum
-from tfdist.communicators.local import LocalEngine
+from tfdist.comm.backends.local import LocalBackend
+from tfdist.comm.reducers.low_rank import LowRankReducer
+from tfdist.comm.reducers.native import NativeReducer
+from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.compression import COMPRESSORS, PowerSGD
 from tfdist.plans.advice import Compression
 from tfdist.strategy import HierarchicalStrategy
@@ -53,7 +53,7 @@ def _numbers(name: str, elements: float) -> Compression:
 
 def _low_rank_step(settings: PowerSGD) -> Callable[[Any], Any]:
     """A step of PowerSGD for one matrix, of a job that has one rank."""
-    low_rank, kept = LowRankSum(settings, EngineSum(LocalEngine(), packed=False)), Kept()
+    low_rank, kept = LowRankReducer(settings, NativeReducer(LocalBackend(), packed=False)), ReducerState()
 
     def step(x: Any) -> Any:
         steps, answer = low_rank.steps([[x]], kept), None
@@ -93,7 +93,7 @@ def measure_exchange(step_s: float) -> float:
     found_s = [[_time_s(step, tf.constant(times)) for step in (together, alone)] for _ in range(_EXCHANGES)]
     with_sum_s, without_s = map(statistics.median, zip(*found_s, strict=True))
     # A rank that is faster than the others waits for them, which is no cost of the exchange.
-    mean_s = strategy.extended.ranks.gather_rows(np.array(with_sum_s - without_s)).mean()
+    mean_s = strategy.extended.group.all_gather_stacked(np.array(with_sum_s - without_s)).mean()
     return max(0.0, float(mean_s))
 
 

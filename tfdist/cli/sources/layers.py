@@ -3,9 +3,9 @@
 import math
 from typing import Any
 
-from tfdist._keras.models.graph import layer_calls, model_ends
 from tfdist.pipeline.balance import layer_times, time_passes
 from tfdist.pipeline.cut import spec_of
+from tfdist.pipeline.layers.graph import layer_calls, model_ends
 from tfdist.pipeline.layouts import Profile
 
 _FEW, _MANY = 8, 64

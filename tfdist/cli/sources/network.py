@@ -5,10 +5,10 @@ import json
 import pathlib
 from typing import NamedTuple
 
-from tfdist.communicators.communicator import create_communicator
-from tfdist.communicators.messages.measure import measure_network
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.p2p.measure import measure_network
 from tfdist.plans.cost import Link, Network
-from tfdist.topology import Topology
 
 _LATENCY_S, _GBIT_PER_S = 5e-5, 10.0
 _INSIDE, _ADD_BYTES_PER_S = Link(1e-5, 5e9), 5e9
@@ -49,7 +49,7 @@ def write_network(found: Found, path: pathlib.Path) -> None:
 def find_network(gbit_per_s: float | None) -> Found:
     """Measures between the ranks of this job; a link that it does not have is assumed, with this rate or the usual one."""
     communicator = create_communicator()
-    hosts, rank = communicator.control.gather_host_names(), communicator.control.rank
+    hosts, rank = communicator.control.all_gather_host_names(), communicator.control.rank
     across = Link(_LATENCY_S, (gbit_per_s or _GBIT_PER_S) * 1e9 / 8)
     if len(hosts) == 1:
         return Found(Network(_INSIDE, across, _ADD_BYTES_PER_S), _remark("No network was measured", gbit_per_s), rank)

@@ -6,9 +6,9 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._keras.layers.uses import Use, weight_of
-from tfdist._keras.variables import unwrap
-from tfdist._keras.version import keras
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import unwrap
+from tfdist.optimizers.kronecker.layer_taps import Use, weight_of
 
 
 class Block:

@@ -7,13 +7,14 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist._keras.layers.uses import take_uses, Use, weight_of
-from tfdist._keras.running.calls import current_call
-from tfdist._keras.variables import copies, first_copy, unwrap
+from tfdist._compat.calls import current_call
+from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.optimizers.kronecker.blocks import Block
 from tfdist.optimizers.kronecker.inverses import damped_inverses
+from tfdist.optimizers.kronecker.layer_taps import take_uses, Use, weight_of
 from tfdist.plans.deal import deal
-from tfdist.ranks.ranks import ranks_of
+from tfdist.step.components import Updater
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _WORTH_FOLDING = 128
@@ -52,18 +53,17 @@ class Curvature:
         `given` says which variables have gradients, `every_steps` how often each of the two is due, `decay` how much stays of the
         factors at most, and `loss_scale` what gradients were multiplied by.
         """
-        sharding = _sharding(distribution)
+        updater = _updater(distribution)
         uses = {block: take_uses(block.layer) for block in self._variables if block.kernel in given}
         seen = {block: found for block, found in uses.items() if found and all(found) and _goes_by_rows(block, found, uses)}
         _check_seen(list(uses), list(seen))
-        owners = zip(seen, _owners(list(seen), sharding), strict=True)
-        self._mine = [block for block, owner in owners if sharding is None or owner == sharding.place]
+        owners = zip(seen, _owners(list(seen), updater), strict=True)
+        self._mine = [block for block, owner in owners if owner in (None, updater.place)]
         if not seen:
             return
-        if sharding is not None:
-            with tf.init_scope():
-                for variable in (variable for variables in self._variables.values() for variable in variables):
-                    sharding.release_slot(unwrap(variable))
+        with tf.init_scope():
+            for variable in (variable for variables in self._variables.values() for variable in variables):
+                updater.release_slot(unwrap(variable))
         is_seen = tf.constant([float(block in seen) for block in self._variables])
         steps = first_copy(unwrap(self._steps)).read_value()
         _assign(self._steps, steps + is_seen)
@@ -102,18 +102,18 @@ class Curvature:
         return [first_copy(unwrap(factor)).read_value() for factor in self._variables[block][:2]]
 
     def _update_factors(self, distribution: Any, uses: Uses, loss_scale: Any, kept: Mapping[Block, Any]) -> None:
-        ranks, sums, owners = ranks_of(distribution), list[list[Any]](), _owners(list(uses), _sharding(distribution))
+        runner, sums, owners = runner_of(distribution), list[list[Any]](), _owners(list(uses), _updater(distribution))
         for block, of_replicas in uses.items():
-            pairs = zip(of_replicas, ranks.scales(), strict=True)
+            pairs = zip(of_replicas, runner.context.gradient_weights(), strict=True)
             found = [[fold(each) for each in block.sums(calls, share / loss_scale)] for calls, share in pairs]
             sums += map(list, zip(*found, strict=True))
         # Rows are those of the last layer: others may have places of a row in their first axis.
         counts = [tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in list(uses.values())[-1]]
         of_sums = [owner for owner in owners for _ in range(3) if owner is not None]
         if of_sums:
-            totals, (rows,) = ranks.sum_local(sums, "exact", of_sums), ranks.sum_local([counts], "exact")
+            totals, (rows,) = runner.all_reduce(sums, of_sums), runner.all_reduce([counts])
         else:
-            *totals, rows = ranks.sum_local([*sums, counts], "exact")
+            *totals, rows = runner.all_reduce([*sums, counts])
         for number, block in enumerate(uses):
             inputs, gradients, places = totals[3 * number : 3 * number + 3]
             if inputs is None:
@@ -126,16 +126,16 @@ class Curvature:
                 _assign(factor, tf.where(tf.reduce_all(tf.math.is_finite(new)), moved, old))
 
     def _update_inverses(self, distribution: Any, blocks: Sequence[Block], damping: Any) -> None:
-        ranks = ranks_of(distribution)
-        if _sharding(distribution):
+        runner = runner_of(distribution)
+        if _updater(distribution).owners([]) is not None:
             for block in self._mine:
                 self._keep(block, self._invert(block, damping))
             return
-        owners = deal([sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks], ranks.size)
+        owners = deal([sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks], runner.group.size)
         inverses: list[Any] = []
         for block, owner in zip(blocks, owners, strict=True):
-            inverses += self._invert(block, damping) if owner == ranks.rank else map(tf.zeros, block.shapes)
-        totals = ranks.sum_local([[fold(inverse)] for inverse in inverses], "exact")
+            inverses += self._invert(block, damping) if owner == runner.group.rank else map(tf.zeros, block.shapes)
+        totals = runner.all_reduce([[fold(inverse)] for inverse in inverses])
         for number, block in enumerate(blocks):
             pair = totals[2 * number : 2 * number + 2]
             self._keep(block, [unfold(total, shape) for total, shape in zip(pair, block.shapes, strict=True)])
@@ -161,18 +161,19 @@ class Curvature:
 
 def sum_over_owners(distribution: Any, value: Any) -> Any:
     """The sum over the ranks, where each has multiplied the gradients of some layers; called outside of the replicas."""
-    sharding = _sharding(distribution)
-    return value if sharding is None else sharding.sum_over_owners(distribution.experimental_local_results(value)[0])
+    if _updater(distribution).owners([]) is None:
+        return value
+    return _updater(distribution).sum_over_owners(distribution.experimental_local_results(value)[0])
 
 
-def _sharding(distribution: Any) -> Any:
-    """What deals out the variables in `fit`; None if all ranks update all of them."""
-    return getattr(distribution.extended, "sharding", None) if current_call() is not None else None
+def _updater(distribution: tf.distribute.Strategy) -> Updater:
+    """Who updates which variable; in a custom training loop every rank updates all."""
+    return runner_of(distribution).updater if current_call() is not None else Updater()
 
 
-def _owners(blocks: Sequence[Block], sharding: Any) -> list[int | None]:
+def _owners(blocks: Sequence[Block], updater: Updater) -> Sequence[int | None]:
     """The rank that updates each layer; None where all do."""
-    return list(sharding.owners([weight_of(block.layer) for block in blocks])) if sharding else [None] * len(blocks)
+    return updater.owners([weight_of(block.layer) for block in blocks]) or [None] * len(blocks)
 
 
 def _goes_by_rows(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:

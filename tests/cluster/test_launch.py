@@ -1,0 +1,103 @@
+import json
+
+import pytest
+
+from tfdist.cluster.launch import read_launch
+from tfdist.comm.backends.communicator import create_communicator
+
+HOROVOD = {"HOROVOD_RANK": "1", "HOROVOD_SIZE": "2"}
+OPEN_MPI = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "PMIX_RANK": "0", "PMIX_NAMESPACE": "x"}
+SLURM = {"SLURM_PROCID": "1", "SLURM_NTASKS": "2", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_NODEID": "1"}
+SLURM |= {"SLURM_STEP_NODELIST": "n[1-2]", "SLURM_STEP_TASKS_PER_NODE": "1(x2)"}
+TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}
+
+
+def tf_config(kind, index, **cluster):
+    return {"TF_CONFIG": json.dumps({"cluster": cluster, "task": {"type": kind, "index": index}})}
+
+
+TWO = {"worker": ["a:1", "b:1"]}
+
+
+@pytest.mark.parametrize(
+    ("environ", "launcher", "rank", "size", "backend"),
+    [
+        (HOROVOD, "horovodrun", 1, 2, "horovod"),
+        (OPEN_MPI, "Open MPI's mpirun", 0, 4, "mpi"),
+        ({**OPEN_MPI, **SLURM}, "Open MPI's mpirun", 0, 4, "mpi"),
+        ({**SLURM, "PMIX_RANK": "1", "PMIX_NAMESPACE": "x"}, "srun --mpi=pmix", 1, 2, "mpi"),
+        (SLURM, "srun", 1, 2, "tensorflow"),
+        ({**SLURM, "PMI_RANK": "1", "PMI_SIZE": "2"}, "srun", 1, 2, "tensorflow"),
+        ({"PMI_RANK": "1", "PMI_SIZE": "2"}, "a PMI process manager", 1, 2, "mpi"),
+        ({"MV2_COMM_WORLD_RANK": "1", "MV2_COMM_WORLD_SIZE": "2"}, "MVAPICH", 1, 2, "mpi"),
+        (TORCHRUN, "torchrun", 1, 2, None),
+        ({"JSM_NAMESPACE_RANK": "1", "JSM_NAMESPACE_SIZE": "2"}, "jsrun", 1, 2, None),
+        ({"FLUX_TASK_RANK": "1", "FLUX_JOB_SIZE": "2"}, "flux run", 1, 2, None),
+        ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "a"}, "a PyTorchJob", 1, 2, None),
+        (tf_config("worker", 1, **TWO), "TF_CONFIG", 1, 2, "tensorflow"),
+        (tf_config("chief", 0, chief=["c:1"], **TWO), "TF_CONFIG", 0, 3, "tensorflow"),
+        (tf_config("worker", 0, chief=["c:1"], **TWO), "TF_CONFIG", 1, 3, "tensorflow"),
+        (tf_config("worker", 1, master=["c:1"], **TWO), "TF_CONFIG", 2, 3, "tensorflow"),
+        ({**tf_config("worker", 1, **TWO), "PMI_RANK": "0", "PMI_SIZE": "1"}, "TF_CONFIG", 1, 2, "tensorflow"),
+        ({**tf_config("worker", 0, **TWO), **SLURM}, "TF_CONFIG", 0, 2, "tensorflow"),  # as a script of srun's may set it
+        ({**tf_config("worker", 0, **TWO), **HOROVOD}, "horovodrun", 1, 2, "horovod"),
+    ],
+)
+def test_launchers(environ, launcher, rank, size, backend):
+    launch = read_launch(environ)
+    assert (launch.launcher, launch.rank, launch.size, launch.backend) == (launcher, rank, size, backend)
+
+
+@pytest.mark.parametrize(
+    "environ",
+    [
+        {},
+        {"SLURM_NTASKS": "2"},
+        {"RANK": "0", "WORLD_SIZE": "2"},
+        {"HOROVOD_RANK": "0"},
+        {"TF_CONFIG": "{}"},
+        tf_config("evaluator", 0, **TWO),
+    ],
+)
+def test_no_launch(environ):
+    assert read_launch(environ) is None  # SLURM_NTASKS alone is an allocation, not a launch
+    assert create_communicator("auto", environ).backend.name == "local"
+
+
+@pytest.mark.parametrize(
+    ("environ", "message"),
+    [
+        ({"HOROVOD_RANK": "2", "HOROVOD_SIZE": "2"}, "less than the size.*HOROVOD_RANK=2"),
+        ({"HOROVOD_RANK": "x", "HOROVOD_SIZE": "2"}, "must be a whole number.*HOROVOD_RANK='x'"),
+        ({"TF_CONFIG": "worker"}, "must be JSON.*Received: TF_CONFIG=worker"),
+        ({"TF_CONFIG": "[1]"}, "must be JSON.*Received"),
+        ({"TF_CONFIG": json.dumps({"cluster": TWO})}, "must name this process's task"),
+        (tf_config("worker", 2, **TWO), "must name this process's task.*'index': 2"),
+        (tf_config("worker", 0, worker=["a:1", "a:1"]), "needs an address of its own"),
+        (tf_config("worker", 0, worker=["a:1", "b"]), r"as host:port. Received: \['b'\]"),
+        (tf_config("worker", 0, ps=["c:1"], **TWO), "Parameter servers are not supported"),
+    ],
+)
+def test_wrong_values(environ, message):
+    with pytest.raises(ValueError, match=message):
+        read_launch(environ)
+
+
+def test_a_launch_that_no_engine_knows_is_never_taken_for_one_process():
+    with pytest.raises(RuntimeError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"):
+        create_communicator("auto", TORCHRUN)
+
+
+def test_an_engine_that_is_not_installed(monkeypatch):
+    monkeypatch.setitem(__import__("sys").modules, "horovod", None)
+    with pytest.raises(RuntimeError, match=r"(?s)HOROVOD_RANK=1.*does not start.*horovod_wheel.sh"):
+        create_communicator("auto", HOROVOD)
+
+
+def test_alone_on_purpose():
+    assert create_communicator("local", SLURM).backend.size == 1
+
+
+def test_an_unknown_name():
+    with pytest.raises(ValueError, match="'auto' or one of.*Received: communicator='nccl'"):
+        create_communicator("nccl")

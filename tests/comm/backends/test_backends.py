@@ -1,0 +1,140 @@
+"""What every engine must do, on all of them."""
+
+import os
+import socket
+import threading
+import time
+
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.harness import Layout, on_ranks
+from tfdist.comm.backends.communicator import create_communicator
+
+LAYOUTS = (Layout(1, 1), Layout(2, 1, "mpi"), Layout(3, 1, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+
+
+@on_ranks(*LAYOUTS)
+def test_host_and_tensor_methods():
+    comm, backend = create_communicator()
+    ranks = np.arange(comm.size)
+
+    ragged = comm.all_gather_array(np.full((comm.rank + 1, 2), comm.rank, "float32"))
+    np.testing.assert_array_equal(ragged[:, 0], np.repeat(ranks, ranks + 1))
+    assert comm.all_gather_array(np.empty((0,), np.uint8)).shape == (0,)
+    numbers = np.array([comm.rank, 2**40], np.int64)
+    assert comm.all_reduce_array(numbers).tolist() == [ranks.sum(), comm.size * 2**40]
+
+    for dtype in ("float32", "int64", "bool", "uint8"):
+        value = np.array([[comm.rank + 1, 0]]).astype(dtype)
+        np.testing.assert_array_equal(comm.broadcast_array(value), np.array([[1, 0]]).astype(dtype))
+
+    @tf.function
+    def summed(tensors):
+        return backend.all_reduce(tensors, "sum")
+
+    for dtype in sorted(backend.sum_dtypes):
+        tensors = [tf.cast(tf.fill((3, 2), comm.rank + 1), dtype), tf.cast(tf.range(comm.rank, comm.rank + 5), dtype)]
+        for _ in range(2):
+            first, second = summed(tensors)
+            np.testing.assert_array_equal(first, np.full((3, 2), (ranks + 1).sum()))
+            np.testing.assert_array_equal(second, np.arange(5) * comm.size + ranks.sum())
+        eager = backend.all_reduce(tensors, "eager")
+        np.testing.assert_array_equal(eager[1], second)
+
+    nan = backend.all_reduce([tf.constant([np.nan, np.inf, 1.0]) if comm.rank == 0 else tf.ones(3)], "nan")[0].numpy()
+    assert np.isnan(nan[0])
+    assert np.isinf(nan[1])
+    assert nan[2] == comm.size
+
+    @tf.function
+    def gathered(tensor):
+        return backend.all_gather(tensor, "gather")
+
+    rows = gathered(tf.fill((comm.rank, 3), comm.rank))
+    np.testing.assert_array_equal(rows[:, 0], np.repeat(ranks, ranks))
+
+    # The last rank says farewell while the others wait for its part of a sum.
+    farewell = threading.Thread(target=lambda: comm.all_reduce_array(np.full(2, 100)))
+    if comm.rank == comm.size - 1:
+        farewell.start()
+        time.sleep(0.3)
+    assert backend.all_reduce_small(tf.ones(2, tf.int64), "short").numpy().tolist() == [comm.size] * 2
+    if comm.rank < comm.size - 1:
+        farewell.start()
+    farewell.join()
+
+
+@on_ranks(Layout(3, 1, "mpi"))
+def test_what_mpi_cannot_count_is_sent_in_parts():
+    from mpi4py import MPI
+
+    from tfdist.comm.backends.mpi import control_plane as control
+
+    control._MOST_BYTES = 10
+    comm, _ = create_communicator()
+    np.testing.assert_array_equal(comm.broadcast_array(np.arange(25.0) + comm.rank, root=1), np.arange(25.0) + 1)
+    rows = comm.all_gather_array(np.full((comm.rank, 7), comm.rank))
+    np.testing.assert_array_equal(rows[:, 6], [1, 2, 2])
+    MPI.Query_thread = lambda: MPI.THREAD_SERIALIZED
+    with pytest.raises(RuntimeError, match="it needs MPI_THREAD_MULTIPLE"):
+        create_communicator()
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
+def test_a_constant_is_sent_each_time():
+    """TensorFlow computes beforehand what depends on constants only, if it does not know that it has an effect."""
+    comm, backend = create_communicator()
+
+    @tf.function
+    def exchange(number):
+        mine = tf.constant([7], tf.int64) if comm.rank else number[None]
+        total, rows = backend.all_reduce([mine], "sum")[0], backend.all_gather(mine, "gather")
+        return total, rows
+
+    for number in range(4):
+        total, rows = exchange(tf.constant(number, tf.int64))
+        assert (total.numpy().tolist(), rows.numpy().tolist()) == ([number + 7], [number, 7])
+
+
+def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeypatch):
+    horovod = pytest.importorskip("tfdist.comm.backends.horovod.backend")
+
+    def fail(*_):
+        raise socket.gaierror("Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    with pytest.raises(RuntimeError, match=r"(?s)which has none.*/etc/hosts.*Received: host '"):
+        horovod._require_own_address()
+
+
+@pytest.mark.parametrize(
+    ("mine", "cores", "lost"), [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)]
+)
+def test_a_process_that_is_tied_to_one_core_is_noticed(monkeypatch, mine, cores, lost):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: mine)
+    monkeypatch.setattr(os, "cpu_count", lambda: cores)
+    assert pytest.importorskip("tfdist.comm.backends.mpi.backend").cores_lost() == lost
+
+
+@on_ranks(Layout(2, 1, "horovod"))
+def test_horovod_carries_all_where_ranks_cannot_call_each_other():
+    from tfdist.comm.backends.horovod import control_plane as control
+
+    class Blocked:
+        def __init__(self, rank, addresses, timeout_s):
+            raise TimeoutError("a firewall")
+
+    for is_blocked in (False, True):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            if is_blocked:
+                monkeypatch.setattr(control, "Mesh", Blocked)
+            control._connect.cache_clear()
+            comm, backend = create_communicator()
+            assert comm.all_reduce_array(np.array([comm.rank, 1])).tolist() == [1, 2]
+            assert comm.all_gather_array(np.array([comm.rank])).tolist() == [0, 1]
+            assert (comm._own is None) is is_blocked
+            total = tf.function(lambda: backend.all_reduce_small(tf.fill([3], 1.0 + comm.rank), "short"))()
+            assert total.numpy().tolist() == [3, 3, 3]
+    control._connect.cache_clear()

@@ -1,0 +1,63 @@
+"""What this package learns of a `fit` that is running, however the user came there."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tfdist import callbacks
+from tfdist._compat.keras_version import KERAS_3
+
+ROWS = np.ones((8, 3), "float32")
+
+
+def build(kind=keras.Sequential):
+    model = kind([keras.Input((3,)), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.1), "mse")
+    return model
+
+
+@on_ranks(Layout())
+def test_the_first_callback_may_be_made_in_the_call():
+    """Python has looked up `fit` by then; a process of its own, in which no callback was made before."""
+    model = build()
+    for _ in range(2):
+        history = model.fit(ROWS, ROWS[:, :1], 4, verbose=0, callbacks=[callbacks.LearningRateScaling(2)]).history
+        assert history["learning_rate"] == pytest.approx([0.2])
+
+
+class WithItsOwnFit(keras.Sequential):
+    """Has a loop that Keras's `fit` knows nothing of, as some packages' models do."""
+
+    def fit(self, x, y, callbacks):
+        steps = len(x) // 4
+        dataset = self.distribute_strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((x, y)).batch(4))
+        self.make_train_function()
+        listeners = keras.callbacks.CallbackList(callbacks, model=self, epochs=1, steps=steps)
+        listeners.on_train_begin()
+        listeners.on_epoch_begin(0)
+        batches = iter(dataset)
+        for step in range(steps):
+            listeners.on_train_batch_begin(step)
+            self.train_function(batches)
+            listeners.on_train_batch_end(step)
+        listeners.on_epoch_end(0)
+        listeners.on_train_end()
+
+
+@on_ranks(Layout(1, 2))
+def test_a_model_may_have_a_fit_of_its_own():
+    strategy = tfdist.HierarchicalStrategy()
+    plain = build()
+    with strategy.scope():
+        model = build(WithItsOwnFit)
+    model.set_weights(plain.get_weights())
+    if KERAS_3:
+        model.optimizer.build(model.trainable_variables)
+    model.fit(ROWS, ROWS[:, :1], callbacks=[callbacks.StepDecay({0: 0.5})])
+    plain.optimizer.learning_rate = 0.05
+    plain.fit(ROWS, ROWS[:, :1], batch_size=4, shuffle=False, verbose=0)
+    for ours, theirs in zip(model.get_weights(), plain.get_weights(), strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=1e-6)

@@ -1,0 +1,48 @@
+"""Every private name of Keras and TensorFlow that the package reads, sets or overrides: what a new version may break."""
+
+import ast
+import importlib
+import inspect
+import pathlib
+import re
+
+import pytest
+
+from tfdist._compat.keras_version import KERAS_3
+
+ROOT = pathlib.Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "internals.md").read_text()
+ROW = re.compile(r"^\| ([\w.]+) \| (`.*`) \|", re.MULTILINE)
+OTHER_STACK = "## Keras 2" if KERAS_3 else "## Keras 3"
+# Of Python, tensorflow-addons, Horovod, and Keras 3.16 alone; and parts of names of ours.
+OTHERS = set(
+    "_backend_maybe_overwrite_model_variables "
+    "_getframe _asdict _replace _exit _get_unbuilt_components _do_use_weight_decay _decayed_wd _allreduce_grads"
+    " _hyper_ _slots_ _on_batch _noinline _compile _self_ _mask".split()
+)
+
+
+@pytest.mark.parametrize(("module", "names"), ROW.findall(re.sub(rf"{OTHER_STACK}.*?(?=\n## )", "", PAGE, flags=re.DOTALL)))
+def test_this_version_has_them(module, names):
+    package = module.partition(".")[0]
+    pytest.importorskip(package, reason=f"{package} is not installed in this environment")
+    source = inspect.getsource(importlib.import_module(module))
+    assert not [name for name in re.findall(r"\w+", names) if not re.search(rf"\b{name}\b", source)]
+
+
+def test_none_is_left_out():
+    """A private name that the package uses and does not define is one of theirs."""
+    used, defined = set(), set()
+    for path in [*(ROOT / "tfdist").rglob("*.py"), *(ROOT / "callbacks").rglob("*.py")]:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.ClassDef):
+                defined.add(node.name)
+            elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                defined.add(node.id)
+            elif isinstance(node, ast.Attribute):
+                (defined if isinstance(node.ctx, ast.Store) and getattr(node.value, "id", "") == "self" else used).add(node.attr)
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                used.add(node.value)
+    private = {name for name in used - defined if re.fullmatch(r"_[a-z]\w*", name)}
+    listed = {name for _, names in ROW.findall(PAGE) for name in re.findall(r"\w+", names)}
+    assert private - OTHERS <= listed, private - OTHERS - listed

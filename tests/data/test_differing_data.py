@@ -1,0 +1,230 @@
+"""Ranks that read different data end in the first step, with what to do about it; where it can be mended, it is."""
+
+import os
+import pathlib
+import random
+import tempfile
+import time
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
+from tests.training import assert_equal_on_all_ranks
+from tfdist.errors import RankMismatchError
+
+KERAS_3 = not keras.__version__.startswith("2.")
+PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
+Dataset = tf.data.Dataset
+ROWS, BATCH = 16, 8
+EYE, ZEROS = np.eye(ROWS, dtype="float32"), np.zeros((ROWS, 1), "float32")
+
+
+def rows(order=slice(None)):
+    return Dataset.from_tensor_slices((EYE[order], ZEROS))
+
+
+def counting_model(strategy):
+    """After `fit`, `times_seen` says how often each row was trained on."""
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((ROWS,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model.compile(keras.optimizers.SGD(float(BATCH)), lambda y, p: p[:, 0])
+    return model
+
+
+def times_seen(model):
+    return np.rint(-model.get_weights()[0][:, 0]).astype(int).tolist()
+
+
+def seeded_by_rank():
+    return np.random.default_rng(this_rank()).permutation(ROWS)
+
+
+class ShufflesItself(PyDataset):
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        order = seeded_by_rank()[BATCH * index : BATCH * (index + 1)]
+        return EYE[order], order[:, None]
+
+
+def generator():
+    while True:
+        order = seeded_by_rank()[:BATCH]
+        yield EYE[order], order[:, None]
+
+
+LIKE_BATCHES = (tf.TensorSpec([None, ROWS]), tf.TensorSpec([None, 1], tf.int64))
+
+
+def files():
+    """The same names in each rank's own folder."""
+    folder = pathlib.Path(tempfile.mkdtemp(dir=os.environ["TMPDIR"]))
+    for number in range(4):
+        with tf.io.TFRecordWriter(str(folder / f"{number}")) as records:
+            for row in EYE[4 * number : 4 * number + 4]:
+                records.write(row.tobytes())
+    return sorted(str(path) for path in folder.iterdir())
+
+
+def decode(text):
+    return tf.ensure_shape(tf.io.decode_raw(text, tf.float32), [ROWS]), tf.zeros([1])
+
+
+def random_names(names):
+    return [names[index] for index in np.random.default_rng(this_rank()).permutation(len(names))]
+
+
+def classes():
+    listed = ("cats", "dogs") if this_rank() else ("dogs", "cats")
+    return [f"/data/{name}/{number}.png" for number in range(BATCH) for name in listed]
+
+
+def of_class(name):
+    return tf.ones([ROWS]) * tf.cast(tf.strings.length(name), tf.float32), tf.zeros([1])
+
+
+# What differs, and words of the remedy.
+WAYS = {
+    "a seed of each rank's own": (lambda: rows().shuffle(ROWS, seed=this_rank()).batch(BATCH), "give a seed: shuffle"),
+    "batches shuffled by such a seed": (lambda: rows().batch(2).shuffle(8, seed=this_rank()), "give a seed: shuffle"),
+    "cut by hand": (lambda: rows().shard(2, this_rank()).batch(BATCH), r"\.shard.*AutoShardPolicy.OFF"),
+    "arrays shuffled by each rank": (lambda: rows(seeded_by_rank()).batch(BATCH), "Make the strategy before them"),
+    "files in another order": (
+        lambda: tf.data.TFRecordDataset(random_names(files())).map(decode).batch(BATCH),
+        "Sort the list",
+    ),
+    "a file that is missing": (
+        lambda: tf.data.TFRecordDataset(files()[this_rank() :]).map(decode).batch(BATCH),
+        "copied to every host",
+    ),
+    "a generator": (lambda: Dataset.from_generator(generator, output_signature=LIKE_BATCHES).take(2), "Python code"),
+    "a Python generator": (generator, "Python code"),
+    "a PyDataset": (ShufflesItself, "Python code"),
+    "classes in another order": (lambda: Dataset.from_tensor_slices(classes()).map(of_class).batch(BATCH), "Sort the list"),
+    "more rows on one rank": (lambda: rows().repeat(1 + this_rank()).skip(4 * this_rank()).batch(BATCH), "length"),
+}
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_differing_data_is_found_in_the_first_step():
+    for way, (make, remedy) in WAYS.items():
+        model = counting_model(tfdist.HierarchicalStrategy())
+        with pytest.raises(RankMismatchError, match=f"(?s)other rows on rank 0 and rank 1.*{remedy}"):
+            model.fit(make(), steps_per_epoch=2, shuffle=False, verbose=0)
+        assert times_seen(model) == [0] * ROWS, way
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_other_methods_compare_too():
+    order = seeded_by_rank()
+    for method in ("evaluate", "predict", "train_on_batch", "test_on_batch"):
+        model = counting_model(tfdist.HierarchicalStrategy())
+        arguments = {"x": EYE[order]} if method == "predict" else {"x": EYE[order], "y": ZEROS}
+        with pytest.raises(RankMismatchError, match="other rows on rank 0 and rank 1"):
+            getattr(model, method)(**arguments, **({} if "batch" in method else {"batch_size": BATCH, "verbose": 0}))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_nothing_is_compared_where_it_is_turned_off():
+    model = counting_model(tfdist.HierarchicalStrategy(check_input="off"))
+    model.fit(rows(seeded_by_rank()).batch(BATCH), shuffle=False, verbose=0)
+    model = counting_model(tfdist.HierarchicalStrategy(check_input="first"))
+    same_at_first = np.where(np.arange(ROWS) < BATCH, np.arange(ROWS), seeded_by_rank())
+    model.fit(rows(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+    model = counting_model(tfdist.HierarchicalStrategy(check_input="every"))
+    with pytest.raises(RankMismatchError, match="seen at batch 2"):
+        model.fit(rows(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+
+
+def cached_rows(file):
+    return rows().map(lambda x, y: (x, y)).cache(file).batch(BATCH)
+
+
+def cached_batches(file):
+    return rows().batch(BATCH).cache(file)
+
+
+def random_image(x, y):
+    """Drawn by calls side by side, in no order."""
+    return x + tf.random.uniform([ROWS]), y
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_random_changes_may_differ():
+    strategy = tfdist.HierarchicalStrategy()
+    for images, labels in ((EYE, ZEROS), (EYE, np.arange(ROWS)[:, None])):
+        model = counting_model(strategy)
+        noisy = Dataset.from_tensor_slices((images, labels)).map(random_image, 4).batch(BATCH)
+        model.fit(noisy, epochs=2, shuffle=False, verbose=0)
+        assert int(model.optimizer.iterations.numpy()) == 2 * ROWS // BATCH
+        assert_equal_on_all_ranks(strategy, model.get_weights())
+        # Each weight has lost 1 an epoch for its own sample, and a draw from [0, 1) for every sample: mean 0.5, variance 1/12.
+        draws = 2 * ROWS
+        mean_draw = (-model.get_weights()[0].mean() - 2) / draws
+        assert abs(mean_draw - 0.5) < 6 * np.sqrt(1 / 12 / (draws * ROWS))
+
+
+def slowly(text):
+    def nap(value):
+        time.sleep(random.SystemRandom().random() * 0.02)
+        return value
+
+    return decode(tf.numpy_function(nap, [text], tf.string))
+
+
+def images():
+    folder = pathlib.Path(tempfile.mkdtemp(dir=os.environ["TMPDIR"]), "a")
+    folder.mkdir()
+    for number in range(ROWS):
+        keras.utils.save_img(str(folder / f"{number:02}.png"), np.full((4, 4, 1), number + 1.0), scale=False)
+    batches = keras.utils.image_dataset_from_directory(
+        str(folder.parent), labels=None, color_mode="grayscale", image_size=(4, 4), batch_size=BATCH
+    )
+    return batches.map(lambda x: (tf.one_hot(tf.cast(x[:, 0, 0, 0], tf.int32) - 1, ROWS), tf.zeros((tf.shape(x)[0], 1))))
+
+
+def windows():
+    data = keras.utils.timeseries_dataset_from_array(EYE, ZEROS, sequence_length=1, batch_size=BATCH, shuffle=True)
+    return data.map(lambda x, y: (x[:, 0], y))
+
+
+def unordered():
+    records = Dataset.from_tensor_slices(files()).interleave(
+        lambda name: tf.data.TFRecordDataset(name).map(slowly), cycle_length=4, num_parallel_calls=4, deterministic=False
+    )
+    return records.batch(BATCH)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_differed_before_is_the_same_after_the_strategy():
+    strategy = tfdist.HierarchicalStrategy()
+    for make in (images, windows, unordered, lambda: rows(np.random.permutation(ROWS)).batch(BATCH)):
+        model = counting_model(strategy)
+        model.fit(make(), epochs=4, shuffle=False, verbose=0)
+        assert times_seen(model) == [4] * ROWS
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_rank_caches_in_a_file_of_its_own():
+    strategy = tfdist.HierarchicalStrategy()
+    for number, make in enumerate((cached_rows, cached_batches)):
+        file = pathlib.Path(os.environ["TMPDIR"], f"rows{number}")
+        model = counting_model(strategy)
+        model.fit(make(str(file)), epochs=2, shuffle=False, verbose=0)
+        assert times_seen(model) == [2] * ROWS
+        assert list(file.parent.glob(f"{file.name}.rank{strategy.rank}.index"))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_ranks_with_seeds_of_their_own_go_on_with_the_first_ranks():
+    strategy = tfdist.HierarchicalStrategy()
+    keras.utils.set_random_seed(strategy.rank)
+    model = counting_model(strategy)
+    model.fit(EYE, ZEROS, batch_size=BATCH, epochs=4, verbose=0)
+    assert times_seen(model) == [4] * ROWS

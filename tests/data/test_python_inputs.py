@@ -1,0 +1,228 @@
+"""Data that is no `tf.data.Dataset`: each rank reads its own rows, where it can be read in part."""
+
+import importlib.util
+import math
+
+import keras
+import numpy as np
+import pytest
+
+from tests.callbacks.test_checkpoint_and_resume import crashed, run, shared_folder
+from tests.harness import Layout, on_ranks
+from tests.references import alone
+from tests.training import some_data
+from tfdist import HierarchicalStrategy
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.data.partial_reads import OwnRows
+
+KERAS_3 = not keras.__version__.startswith("2.")
+PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
+ROWS, BATCH = 404, 16  # the last batch has 4 rows
+
+
+class Rows(PyDataset):
+    """Batches that can be read in part, and the number of rows that were."""
+
+    def __init__(self, seed=0, **kwargs):
+        super().__init__(**kwargs)
+        rng = np.random.default_rng(seed)
+        self.x, self.y = rng.normal(size=(ROWS, 3)).astype("float32"), rng.normal(size=(ROWS, 1)).astype("float32")
+        self.read = 0
+
+    def __len__(self):
+        return math.ceil(ROWS / BATCH)
+
+    def num_rows(self, index):
+        return min(BATCH, ROWS - index * BATCH)
+
+    def rows(self, index, start, stop):
+        self.read += stop - start
+        chosen = slice(index * BATCH + start, index * BATCH + stop)
+        return self.x[chosen], self.y[chosen]
+
+    def __getitem__(self, index):
+        return self.rows(index, 0, self.num_rows(index))
+
+
+class WholeBatches(Rows):
+    num_rows = None
+
+    def __getitem__(self, index):
+        return self.x[index * BATCH : (index + 1) * BATCH], self.y[index * BATCH : (index + 1) * BATCH]
+
+
+def build():
+    model = keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")])  # has no weights before it sees data
+    model.compile(keras.optimizers.SGD(0.05), "mse", metrics=["mae"])
+    return model
+
+
+def trained(model, data, **kwargs):
+    """What `fit`, `evaluate` and `predict` make of data that is made anew for each."""
+    history = model.fit(data(), validation_data=data(), epochs=2, verbose=0, **kwargs).history
+    weights = [each.ravel() for each in model.get_weights()]
+    return [*history.values(), *weights, model.evaluate(data(), verbose=0), model.predict(data(), verbose=0)]
+
+
+def assert_same(found, expected):
+    assert len(found) == len(expected)
+    for mine, other in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5)
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+def test_a_pydataset_is_read_in_part():
+    strategy = HierarchicalStrategy()
+    with alone():
+        expected = trained(build(), Rows, shuffle=False)
+    with strategy.scope():
+        model = build()
+    assert_same(trained(model, Rows, shuffle=False), expected)
+
+    data = Rows()
+    model.fit(data, epochs=4, verbose=0)
+    read = strategy.extended.group.all_gather_stacked(np.array([data.read])).sum()
+    looked_at = 3 * BATCH  # by Keras, to know the shapes
+    assert 4 * ROWS <= read <= 1.05 * 4 * ROWS + looked_at, read
+    data.y = (data.y > 0).astype("float32")
+    weighted = model.fit(data, class_weight={0: 1.0, 1: 2.0}, epochs=1, verbose=0)
+    assert np.isfinite(weighted.history["loss"]).all()
+
+
+def test_rows_that_were_not_asked_for():
+    data = Rows()
+    data.rows = lambda index, start, end: (data.x[:BATCH], data.y[:BATCH])
+    with pytest.raises(ValueError, match=r"must return the rows from `start` to `stop - 1`.* Received: 16 rows of rows\(0, 0, 8\)"):
+        OwnRows(data, World(0, Topology(("a", "b"), (1, 1))))[0]
+    data.rows = lambda index, start, end: (data.x[: end - start], data.y[: end - start])
+    with pytest.raises(ValueError, match=r"by rows\(0, 1, 2\) another row than the second one"):
+        OwnRows(data, World(0, Topology(("a", "b"), (1, 1)))).look()
+
+
+def fails_on_all_ranks(model, data, cause, **kwargs):
+    """Ranks that read different data say so, and why."""
+    with pytest.raises(Exception, match="All ranks must read the same rows") as caught:
+        model.fit(data, verbose=0, **kwargs)
+    assert cause in str(caught.value), str(caught.value)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_pydatasets_that_differ():
+    strategy = HierarchicalStrategy()
+    with strategy.scope():
+        model = build()
+    fails_on_all_ranks(model, Rows(seed=strategy.rank), "it comes from Python code")
+
+
+@pytest.mark.skipif(
+    not KERAS_3 or not importlib.util.find_spec("torch"), reason="needs torch, and Keras 3, which takes its DataLoader"
+)
+@on_ranks(Layout(2, 1, "mpi"))
+def test_torch_loaders_that_differ():
+    import torch
+
+    strategy = HierarchicalStrategy()
+    with strategy.scope():
+        model = build()
+    data = Rows(seed=strategy.rank)
+    rows = torch.utils.data.TensorDataset(torch.from_numpy(data.x), torch.from_numpy(data.y))
+    fails_on_all_ranks(model, torch.utils.data.DataLoader(rows, batch_size=BATCH), "it comes from Python code", shuffle=False)
+
+
+def pairs(count=ROWS):
+    """A grain dataset of rows, and the list of those that were fetched."""
+    import grain
+
+    whole, fetched = Rows(), []
+
+    def fetch(number):
+        fetched.append(number)
+        return whole.x[number], whole.y[number]
+
+    return grain.MapDataset.range(count).shuffle(seed=1).map(fetch), fetched
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_grain_datasets():
+    pytest.importorskip("grain")
+    strategy = HierarchicalStrategy()
+    with alone():
+        expected = trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False)
+    with strategy.scope():
+        model = build()
+    assert_same(trained(model, lambda: pairs()[0].batch(BATCH), shuffle=False), expected)
+
+    data, fetched = pairs()
+    model.fit(data.batch(BATCH), epochs=4, shuffle=False, verbose=0)
+    read = strategy.extended.group.all_gather_stacked(np.array([len(fetched)])).sum()
+    assert 4 * ROWS <= read <= 1.05 * 4 * ROWS, read
+    whole = trained(model, lambda: pairs()[0].batch(BATCH).map(lambda batch: batch), shuffle=False)
+    assert len(whole) == len(expected)
+    other = data.shuffle(seed=strategy.rank).batch(BATCH)
+    fails_on_all_ranks(model, other, "it is shuffled by another seed", shuffle=False)
+
+
+class Shuffled(PyDataset):
+    """Is read in another order in each epoch."""
+
+    def __init__(self):
+        super().__init__()
+        self.x, self.y = some_data()
+        self.rng, self.order = np.random.default_rng(0), np.arange(len(self.x))
+
+    def __len__(self):
+        return 4
+
+    def on_epoch_end(self):
+        self.rng.shuffle(self.order)
+
+    def num_rows(self, index):
+        return len(self.x) // 4
+
+    def rows(self, index, start, stop):
+        first = index * len(self.x) // 4
+        chosen = self.order[first + start : first + stop]
+        return self.x[chosen], self.y[chosen]
+
+    def __getitem__(self, index):
+        return self.rows(index, 0, self.num_rows(index))
+
+
+def check_it_goes_on(data):
+    """Between two epochs, and within one, with data that each start of a script makes anew."""
+    strategy = HierarchicalStrategy()
+    kwargs = {"data": data, "strategy": strategy, "settings": {"every_steps": 1}}
+    whole, _ = run(shared_folder(strategy, "whole"), 3, **kwargs)
+    # It is killed in the second epoch, and begun again to the end of that one, and once more to the end of all.
+    crashed(shared_folder(strategy, "parts"), 2, [(1, 2)], list, **kwargs)
+    parts, _ = run(shared_folder(strategy, "parts"), 3, **kwargs)
+    for mine, other in zip(parts.get_weights(), whole.get_weights(), strict=True):
+        np.testing.assert_allclose(mine, other, atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_pydataset_goes_on_where_it_was():
+    check_it_goes_on(lambda: {"x": Shuffled(), "shuffle": KERAS_3})  # Keras 2 shuffles by Python's global generator
+
+
+def grain_rows():
+    import grain
+
+    x, y = some_data()
+    return grain.MapDataset.range(len(x)).shuffle(seed=1).map(lambda number: (x[number], y[number])).batch(12)
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_grain_goes_on_where_it_was():
+    pytest.importorskip("grain")
+    check_it_goes_on(lambda: {"x": grain_rows(), "shuffle": False})
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_grain_without_an_end_goes_on_where_it_was():
+    pytest.importorskip("grain")
+    check_it_goes_on(lambda: {"x": grain_rows().repeat(), "steps_per_epoch": 3, "shuffle": False})

@@ -1,0 +1,64 @@
+"""The engines besides our own TCP: ranks are killed, and the others train on, or others come."""
+
+import subprocess
+import sys
+import time
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.elastic.test_fit import Death, Slow, train_long
+from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
+from tests.references import once
+from tfdist.comm.backends.communicator import create_communicator
+
+if keras.__version__ < "3":
+    pytest.skip("elastic training needs Keras 3", allow_module_level=True)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0,), most=3))
+def test_horovod_is_started_again_among_those_that_are_there():
+    pytest.importorskip("horovod")
+    expected = once("long elastic fit", train_long)
+    strategy = tfdist.distribute(communicator="horovod")
+    found = train_long([Slow(), Death(30 if strategy.rank == 0 else 999, "callback")])
+    assert strategy.size == 3
+    for mine, theirs in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", most=3))
+def test_horovod_ends_at_once_where_nobody_is_lost():
+    """Its connections were closed under it, and now and then it waited for one of them as long as it can."""
+    pytest.importorskip("horovod")
+    control, engine = create_communicator("horovod", is_elastic=True)
+    for number in range(8):
+        engine.all_reduce([tf.ones(10)], "a")
+        begun_s = time.monotonic()
+        engine.members.regroup(number, admits=True)
+        assert time.monotonic() - begun_s < 8
+    control.all_gather_array(np.zeros(1))
+
+
+MPI_SCRIPT = """
+import numpy as np, tfdist
+from tests.elastic.test_fit import Death, train_long
+strategy = tfdist.distribute(elastic=True)
+found = train_long([Death({0: 30, 2: 60}.get(strategy.rank, 999), "callback")], epochs=20)
+assert strategy.size == 2
+strategy.is_chief and np.savez("found.npz", *found)
+"""
+
+
+def test_mpi_goes_on_among_those_that_are_left(tmp_path):
+    skip_unless_installed("mpi")
+    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "4", sys.executable, "-c", MPI_SCRIPT]
+    done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr[-3000:]
+    with np.load(tmp_path / "found.npz") as file:
+        found = [file[name] for name in file.files]
+    for mine, theirs in zip(found, once("short elastic fit", lambda: train_long(epochs=20)), strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)

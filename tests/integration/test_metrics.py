@@ -1,0 +1,121 @@
+"""Metrics equal those of one process, whatever their state is."""
+
+from unittest import mock
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.steps import assert_as_one_process, BATCH, errors, KERAS_3, logged, X, Y
+from tests.training import dense
+from tfdist.integration.losses import metrics as patched
+
+
+class Tracking(keras.metrics.Metric):
+    """One number, which `rule` updates from its old value and a batch."""
+
+    def __init__(self, name, rule, dtype="float32", is_plain=False):
+        super().__init__(name=name)
+        self.rule = rule
+        plain = lambda: tf.Variable(0, dtype=dtype, trainable=False)  # noqa: E731
+        self.state = plain() if is_plain else self.add_weight(name="state", shape=(), initializer="zeros", dtype=dtype)
+
+    def update_state(self, y_true, y_pred, sample_weight=None):
+        self.state.assign(self.rule(tf.convert_to_tensor(self.state), y_true, y_pred))
+
+    def result(self):
+        return tf.cast(self.state, tf.float32) + 0
+
+    def reset_state(self):
+        self.state.assign(tf.zeros_like(self.state))
+
+
+def worst(y, p):
+    return tf.reduce_max(errors(y, p))
+
+
+def centered(y, p):
+    return tf.reduce_sum(y * (p - tf.reduce_mean(p, 0)), 1)
+
+
+def median(y, p):
+    return np.median(np.abs(y.numpy() - p.numpy()))
+
+
+METRICS = {
+    "added": lambda: Tracking("added", lambda old, y, p: old + tf.reduce_sum(errors(y, p))),
+    "counted": lambda: Tracking("counted", lambda old, y, p: old + tf.shape(y)[0], "int32"),
+    "plain": lambda: Tracking("plain", lambda old, y, p: old + tf.reduce_sum(errors(y, p)), is_plain=True),
+    "plain_count": lambda: Tracking("plain_count", lambda old, y, p: old + tf.shape(y)[0], "int32", is_plain=True),
+    "maximum": lambda: Tracking("maximum", lambda old, y, p: tf.maximum(old, worst(y, p))),
+    "last": lambda: Tracking("last", lambda old, y, p: tf.reduce_sum(errors(y, p))),
+    "sum_of_means": lambda: Tracking("sum_of_means", lambda old, y, p: old + tf.reduce_mean(errors(y, p))),
+    "batches": lambda: Tracking("batches", lambda old, y, p: old + 1, "int32"),
+    "per_sample": lambda: errors,
+    "worst": lambda: worst,
+    "centered": lambda: centered,
+    "cosine": lambda: keras.metrics.CosineSimilarity(axis=0),
+    "loss_object": lambda: keras.losses.MeanAbsoluteError(),
+}
+if KERAS_3:
+    METRICS["pearson"] = lambda: keras.metrics.PearsonCorrelation(axis=0)
+
+
+def measure(metrics, **compiled):
+    model = keras.Sequential([keras.Input((4,)), dense(2, 1)])
+    model.compile(keras.optimizers.SGD(0.1), "mse", metrics=metrics, **compiled)
+    history = model.fit(X, Y, batch_size=9, epochs=2, shuffle=False, verbose=0).history
+    return history | {f"evaluated {name}": value for name, value in model.evaluate(X, Y, 8, verbose=0, return_dict=True).items()}
+
+
+@on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
+def test_metrics_of_any_state():
+    strategy = tfdist.HierarchicalStrategy()
+    with logged() as warnings:
+        assert_as_one_process(strategy, "metrics", lambda: measure([make() for make in METRICS.values()]))
+        eager = lambda: measure([median, METRICS["maximum"](), METRICS["plain_count"]()], run_eagerly=True)  # noqa: E731
+        assert_as_one_process(strategy, "eager metrics", eager)
+    assert not warnings
+
+
+@on_ranks(Layout(1, 2))
+def test_a_metric_that_adds_sums_gathers_nothing():
+    with tfdist.HierarchicalStrategy().scope(), mock.patch.object(patched, "_update_once") as gathering:
+        measure([METRICS[name]() for name in ("added", "counted", "per_sample")])
+        assert not gathering.called
+        measure([METRICS["last"]()])
+        assert gathering.called
+
+
+class Logging(keras.Sequential):
+    def __init__(self, layers):
+        super().__init__(layers)
+        self.mean, self.weighted = keras.metrics.Mean(name="mean"), keras.metrics.Mean(name="weighted")
+        self.sum, self.steps, self.mae = (
+            keras.metrics.Sum(name="sum"),
+            keras.metrics.Sum(name="steps"),
+            keras.metrics.MeanAbsoluteError(),
+        )
+
+    def test_step(self, data):
+        y, p = data[1], self(data[0])
+        positive = tf.reduce_sum(tf.cast(y > 0, tf.int32))
+        self.mean.update_state(tf.reduce_sum(errors(y, p)) / BATCH)
+        self.weighted.update_state(tf.reduce_mean(errors(y, p)), sample_weight=tf.cast(positive, tf.float32))
+        self.sum.update_state(tf.reduce_mean(errors(y, p)))
+        self.steps.update_state(1)
+        self.mae.update_state(y, p)
+        logs = {metric.name: metric.result() for metric in (self.mean, self.weighted, self.sum, self.steps)}
+        return logs | {"renamed": self.mae.result(), "positive": positive, "samples": tf.shape(y)[0], "worst": worst(y, p)}
+
+
+@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+def test_what_a_custom_step_logs():
+    def evaluate():
+        model = Logging([keras.Input((4,)), dense(2, 1)])
+        model.compile("sgd")
+        return model.evaluate(X[:13], Y[:13], batch_size=BATCH, verbose=0, return_dict=True)
+
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "logs", evaluate)

@@ -1,0 +1,42 @@
+"""Replicas draw different numbers: what a step makes of them in a trainable weight must not let its copies come apart."""
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tests.harness import Layout, on_ranks
+from tests.training import assert_equal_on_all_ranks
+from tfdist import HierarchicalStrategy
+from tfdist.integration.variables import _is_drawn
+
+
+class Noisy(keras.layers.Dense):
+    def call(self, inputs, training=None):
+        if training:
+            self.kernel.assign_add(0.1 * tf.random.normal(self.kernel.shape))
+        return super().call(inputs)
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+def test_noise_on_a_weight_is_the_same_on_all_ranks():
+    strategy = HierarchicalStrategy()
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((4,)), Noisy(1, kernel_initializer="zeros")])
+        model.compile(keras.optimizers.SGD(0.0), "mse")
+    model.fit(np.ones((16, 4)), np.ones((16, 1)), batch_size=8, verbose=0)
+    assert model.get_weights()[0].all()
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+
+
+def test_constraints_and_gradients_are_not_sent_once_more():
+    weight, found = tf.Variable([1.0, 2.0]), []
+
+    @tf.function(autograph=False)
+    def step():
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(tf.nn.dropout(weight, 0.5) ** 2)
+        update = 0.1 * tape.gradient(loss, weight)
+        found.extend(map(_is_drawn, [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])]))
+
+    step()
+    assert found == [False, False, False, True]

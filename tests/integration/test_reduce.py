@@ -1,0 +1,133 @@
+"""What replicas have, put together by `reduce`, `gather` and their like within replicas: alike on every layout."""
+
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+
+LAYOUTS = (Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+
+
+def replica():
+    return tf.cast(tf.distribute.get_replica_context().replica_id_in_sync_group, tf.int32)
+
+
+def values():
+    number = replica()
+    return {
+        "int64": tf.cast(number, tf.int64) + 1,
+        "in a list": [tf.cast(number, tf.float64), tf.fill((2, 3), tf.cast(number, tf.float32))],
+        "int32": number,
+        "float16": tf.cast(number, tf.float16),
+    }
+
+
+def plain(structure):
+    return tf.nest.map_structure(lambda tensor: np.asarray(tensor).tolist(), structure)
+
+
+@on_ranks(*LAYOUTS)
+def test_reduce():
+    strategy = tfdist.HierarchicalStrategy()
+    count = strategy.num_replicas_in_sync
+    found, numbers = strategy.run(tf.function(values)), range(count)
+    total, mean = sum(numbers), sum(numbers) / count
+    sums = {"int64": total + count, "in a list": [total, [[total] * 3] * 2], "int32": total, "float16": total}
+    assert plain(strategy.reduce("SUM", found, axis=None)) == sums
+    means = {"int64": mean + 1, "in a list": [mean, [[mean] * 3] * 2], "int32": mean, "float16": mean}
+    assert plain(strategy.reduce("MEAN", found, axis=None)) == means
+    matrix = found["in a list"][1]
+    assert plain(strategy.reduce("SUM", matrix, axis=0)) == [2 * total] * 3
+    assert plain(strategy.reduce("MEAN", matrix, axis=0)) == [mean] * 3
+    assert strategy.reduce("MEAN", 3.0, axis=None) == 3.0
+    for other in (tf.constant(True), tf.constant("a")):
+        with pytest.raises(TypeError, match=f"Replicas can sum numbers.*Received: a value of dtype {other.dtype.name}"):
+            strategy.reduce("SUM", strategy.run(tf.function(lambda other=other: tf.identity(other))), axis=None)
+
+
+@on_ranks(*LAYOUTS)
+def test_gather():
+    strategy = tfdist.HierarchicalStrategy()
+    numbers = range(strategy.num_replicas_in_sync)
+
+    def rows():
+        """As many as the replica's number, and one."""
+        word = "b" * 3 + tf.strings.as_string(replica())
+        return {"numbers": tf.fill((replica() + 1, 2), replica()), "words": tf.fill((1,), word)}
+
+    found = strategy.gather(strategy.run(tf.function(rows)), axis=0)
+    assert plain(found) == {
+        "numbers": [[number] * 2 for number in numbers for _ in range(number + 1)],
+        "words": [f"bbb{number}".encode() for number in numbers],
+    }
+    assert plain(strategy.gather(strategy.run(tf.function(lambda: tf.constant([""]))), axis=0)) == [b""] * len(numbers)
+    beside = strategy.gather(strategy.run(tf.function(lambda: tf.fill((2, 1), replica()))), axis=1)
+    assert plain(beside) == [list(numbers)] * 2
+
+
+@on_ranks(*LAYOUTS)
+def test_rows_of_a_batch_are_gathered_in_its_order():
+    strategy, rows = tfdist.HierarchicalStrategy(), np.arange(26.0)[:, None]
+    batches = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(rows).batch(7))
+    found = [strategy.gather(strategy.run(lambda batch: 2 * batch, (batch,)), axis=0).numpy() for batch in batches]
+    np.testing.assert_array_equal(np.concatenate(found), 2 * rows)
+
+
+@on_ranks(*LAYOUTS)
+def test_each_replica_has_its_value_of_a_function():
+    strategy = tfdist.HierarchicalStrategy()
+    values = strategy.experimental_distribute_values_from_function(lambda context: tf.constant(context.replica_id_in_sync_group))
+    found = strategy.gather(strategy.run(lambda value: value[None], (values,)), axis=0)
+    assert plain(found) == list(range(strategy.num_replicas_in_sync))
+
+
+@on_ranks(*LAYOUTS)
+def test_within_replicas():
+    strategy = tfdist.HierarchicalStrategy()
+    numbers = list(range(strategy.num_replicas_in_sync))
+
+    def exchange():
+        context = tf.distribute.get_replica_context()
+        mine = {"int64": tf.cast(replica(), tf.int64), "float32": tf.cast(replica(), tf.float32)}
+        gathered = context.all_gather({"rows": tf.fill((1, 2), replica())}, axis=0)
+        return context.all_reduce("SUM", mine), context.all_reduce("MEAN", mine["float32"]), gathered
+
+    for local in range(len(strategy.devices)):
+        sums, mean, gathered = tf.nest.map_structure(
+            lambda value, local=local: strategy.experimental_local_results(value)[local], strategy.run(tf.function(exchange))
+        )
+        assert plain(sums) == {"int64": sum(numbers), "float32": sum(numbers)}
+        assert plain(mean) == sum(numbers) / len(numbers)
+        assert plain(gathered) == {"rows": [[number] * 2 for number in numbers]}
+
+
+@on_ranks(*LAYOUTS)
+def test_a_variable_that_replicas_write_for_themselves_holds_what_was_assigned():
+    strategy = tfdist.HierarchicalStrategy()
+    kind = {"synchronization": tf.VariableSynchronization.ON_READ, "aggregation": tf.VariableAggregation.SUM, "trainable": False}
+    with strategy.scope():
+        variables = [tf.Variable(3.0, **kind), tf.Variable(3, **kind)]
+    path = tf.train.Checkpoint(variables=variables).save("count")
+    for variable in variables:
+        assert int(variable) == 3
+        variable.assign(7)
+        assert int(variable) == 7
+        strategy.run(tf.function(lambda variable=variable: variable.assign_add(tf.ones_like(variable)) * 0))
+        assert int(variable) == 7 + strategy.num_replicas_in_sync
+    tf.train.Checkpoint(variables=variables).restore(path)
+    assert [int(variable) for variable in variables] == [3, 3]
+
+
+@on_ranks(Layout(2, 1, "horovod"))
+def test_equal_all_gathers_stay_separate_in_graphs_that_differ_by_rank():
+    """After a short last batch one rank alone has dynamic shapes, in which TensorFlow used to merge the two."""
+    strategy = tfdist.HierarchicalStrategy()
+
+    @tf.function(input_signature=[tf.TensorSpec([None if strategy.rank else 2])])
+    def twice(x):
+        return [strategy.extended.group.all_gather(x) for _ in range(2)]
+
+    for gathered in twice(tf.fill([2], float(strategy.rank))):
+        assert gathered.numpy().tolist() == [0, 0, 1, 1]

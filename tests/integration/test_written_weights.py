@@ -1,0 +1,111 @@
+"""What a step writes into weights without an optimizer must not let ranks come apart in silence."""
+
+import logging
+from unittest import mock
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tests.harness import Layout, on_ranks
+from tests.training import assert_equal_on_all_ranks
+from tfdist import HierarchicalStrategy
+from tfdist._compat.variables import unwrap
+from tfdist.integration import extended
+
+X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
+Y = X.sum(1, keepdims=True)
+
+
+class ByHand(keras.Sequential):
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
+        for weight, gradient in zip(self.trainable_weights, tape.gradient(loss, self.trainable_weights), strict=True):
+            weight.assign_sub(0.1 * gradient)
+        return {"loss": loss}
+
+
+class Masked(keras.layers.Layer):
+    def build(self, shape):
+        self.mask = self.add_weight(name="mask", shape=(64,), dtype="int32", initializer="ones", trainable=False)
+
+    def call(self, x, training=None):
+        if training:
+            self.mask.assign(tf.random.uniform((64,), maxval=2, dtype=tf.int32))
+        return x
+
+
+def train(strategy, kind, *layers, **compiled):
+    with strategy.scope():
+        model = kind([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones", bias_initializer="ones"), *layers])
+        model.compile("sgd", "mse", **compiled)
+    model.fit(X, Y, batch_size=9, shuffle=False, verbose=0)  # uneven parts, then a replica without rows
+    return model.get_weights()
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_a_gradient_step_by_hand_is_that_of_one_process():
+    expected = train(tf.distribute.get_strategy(), ByHand)
+    for compiled in ({}, {"run_eagerly": True}):
+        for found, other in zip(train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True):
+            np.testing.assert_allclose(found, other, atol=1e-5)
+
+
+class Perturbed(keras.Sequential):
+    """Steps away along its gradient and back, as sharpness-aware minimization does, and then by its optimizer."""
+
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
+        pairs = list(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights, strict=True))
+        for gradient, weight in pairs:
+            weight.assign_add(gradient)
+            weight.assign_sub(gradient)
+        self.optimizer.apply_gradients(pairs)
+        return {"loss": loss}
+
+
+@on_ranks(Layout(1, 2))
+def test_weights_that_an_optimizer_updates_are_not_sent_once_more():
+    sent, publish_variables = [], extended.publish_variables
+
+    def noting(step, ranks):
+        publish_variables(step, ranks)
+        sent.append((len(step.by_hand), sum(variable.trainable for variable in step.written.values())))
+
+    with mock.patch.object(extended, "publish_variables", noting):
+        train(HierarchicalStrategy(), Perturbed)
+    assert max(sent) == (2, 0)
+
+
+class Rows(keras.Sequential):
+    def train_step(self, data):
+        table = unwrap(self.trainable_weights[0])
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(tf.square(self(data)))
+        slices = tape.gradient(loss, table)
+        table.scatter_sub(tf.IndexedSlices(0.1 * slices.values, slices.indices))
+        return {"loss": loss}
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_so_is_one_of_some_rows_of_an_embedding():
+    with HierarchicalStrategy().scope():
+        model = Rows([keras.Input((), dtype="int32"), keras.layers.Embedding(5, 1, embeddings_initializer="ones")])
+        model.compile("sgd")
+    model.fit(tf.data.Dataset.range(4, output_type=tf.int32).batch(4), shuffle=False, verbose=0)
+    np.testing.assert_allclose(model.get_weights()[0].ravel(), [0.95] * 4 + [1], atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_has_come_apart_in_the_last_epoch_is_put_right_and_said():
+    records, handler = [], logging.Handler()
+    handler.emit = records.append
+    logging.getLogger("tfdist").addHandler(handler)
+    logging.getLogger("tfdist").setLevel(logging.INFO)
+    # The analysis gives all replicas one draw; without it, each keeps its own integers.
+    for reduction, differs in (("auto", False), ("mean", True)):
+        strategy = HierarchicalStrategy(loss_reduction=reduction)
+        assert_equal_on_all_ranks(strategy, train(strategy, keras.Sequential, Masked()))
+        assert any("rank 0's weights" in record.getMessage() for record in records) == (differs and strategy.is_chief)

@@ -1,0 +1,281 @@
+"""Each variable is updated by one rank, which alone keeps what its optimizer needs."""
+
+import pathlib
+import shutil
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled, Stop
+from tests.comm.reducers.test_reducers import place_ranks
+from tests.harness import Layout, on_ranks
+from tests.references import once
+from tests.step.test_training_methods import EMA_FREQUENCY
+from tfdist import HierarchicalStrategy
+from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variables import copies, unwrap
+from tfdist.callbacks import OptimizerRestart, RollbackOnDivergence
+from tfdist.optimizers import DGC, GlobalClip, KFAC, LARS
+
+OPTIMIZERS = {
+    "SGD": lambda: keras.optimizers.SGD(0.05, momentum=0.9, nesterov=True),
+    "Adam": lambda: keras.optimizers.AdamW(0.01, weight_decay=0.1),
+    "LARS": lambda: LARS(0.1),
+    "clipped": lambda: GlobalClip(keras.optimizers.RMSprop(0.01), global_clipnorm=0.3),
+    "Adafactor": lambda: keras.optimizers.Adafactor(0.01),
+}
+if keras.__version__ >= "3":
+    OPTIMIZERS["Muon"] = lambda: keras.optimizers.Muon(0.01)
+    OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(0.01, use_ema=True, ema_overwrite_frequency=EMA_FREQUENCY)
+    OPTIMIZERS["average inside"] = lambda: GlobalClip(keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3)
+
+
+class Slots(keras.callbacks.Callback):
+    """Notes how much of all slots this rank has."""
+
+    def on_train_batch_end(self, batch, logs=None):
+        pairs = slots_of(getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer))
+        held = sum(copies(slot)[0].numpy().nbytes for slot, _ in pairs)
+        self.share = held / sum(unwrap(variable).numpy().nbytes for _, variable in pairs)
+
+
+def train(optimizer, callbacks=(), fits=2):
+    keras.utils.set_random_seed(1)
+    rows = np.random.default_rng(0)
+    x, y = rows.normal(size=(48, 12)).astype("float32"), rows.normal(size=(48, 4)).astype("float32")
+    model = keras.Sequential([keras.Input((12,)), *(keras.layers.Dense(12, "tanh") for _ in range(5)), keras.layers.Dense(4)])
+    model.compile(OPTIMIZERS[optimizer](), "mse")
+    for _ in range(fits):
+        model.fit(x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+def test_weights_are_those_of_one_process():
+    slots = Slots()
+    for optimizer in OPTIMIZERS:
+        expected = once(f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer))
+        strategy = HierarchicalStrategy(shard_optimizer=True)
+        with strategy.scope():
+            found = train(optimizer, [slots])
+        assert slots.share <= 1.25 / strategy.size, optimizer
+        for mine, theirs in zip(found, expected, strict=True):
+            np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+
+
+class Positions(keras.layers.Layer):
+    """TensorFlow cannot infer the shape of its gradient."""
+
+    def build(self, shape):
+        self.table = self.add_weight(shape=(6, 4), initializer="ones", name="table")
+
+    def call(self, x):
+        @tf.custom_gradient
+        def read(table):
+            return tf.identity(table), lambda gradient: tf.raw_ops.PlaceholderWithDefault(input=gradient, shape=None)
+
+        return x * read(tf.convert_to_tensor(self.table))
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def train_positions(optimizer):
+    keras.utils.set_random_seed(1)
+    x = np.random.default_rng(0).normal(size=(8, 6, 4)).astype("float32")
+    model = keras.Sequential([keras.Input((6, 4)), Positions(), keras.layers.Dense(4)])
+    model.compile(OPTIMIZERS[optimizer](), "mse")
+    model.fit(x, -x, batch_size=4, shuffle=False, verbose=0)
+    return model.get_weights()
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_gradients_of_unknown_shape():
+    for optimizer in ("Adam", "LARS"):  # the table is cut into rows for the first, and has one owner for the second
+        expected = once(f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer))
+        with HierarchicalStrategy(shard_optimizer=True).scope():
+            found = train_positions(optimizer)
+        for mine, theirs in zip(found, expected, strict=True):
+            np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+
+
+def train_on_batches():
+    keras.utils.set_random_seed(1)
+    x = np.random.default_rng(0).normal(size=(12, 12)).astype("float32")
+    model = keras.Sequential([keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(4)])
+    model.compile("adam", "mse")
+    for _ in range(3):
+        model.train_on_batch(x, x[:, :4])
+    return model.get_weights()
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_batches_without_fit():
+    expected = once("sharded batches", train_on_batches)
+    with HierarchicalStrategy(shard_optimizer=True).scope():
+        found = train_on_batches()
+    for mine, theirs in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_belongs_to_no_variable_is_refused():
+    class Own(keras.optimizers.SGD):
+        def build(self, variables):
+            super().build(variables)
+            self.own = [self.add_variable(shape=variable.shape, initializer="zeros", name="own") for variable in variables]
+
+    with HierarchicalStrategy(shard_optimizer=True).scope():
+        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        model.compile(Own(0.1), "mse")
+    with pytest.raises(ValueError, match="add_variable_from_reference.*Received: Own, with .*own"):
+        model.fit(np.ones((8, 4)), np.ones((8, 1)), verbose=0)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_files_hold_what_all_ranks_keep():
+    class Reader(keras.callbacks.Callback):
+        """A callback that reads a slot, on one rank."""
+
+        def on_epoch_end(self, epoch, logs=None):
+            held = [copies(slot)[0].numpy().size > 0 for slot, _ in slots_of(self.model.optimizer)]
+            slot, _ = slots_of(self.model.optimizer)[held.index(False)]
+            with pytest.raises(RuntimeError, match="read within `fit`"):
+                slot.numpy()
+
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    executor, sent = strategy.extended.group._executor, []
+    to_owners = executor.to_owners
+    executor.to_owners = lambda *args: sent.append(args) or to_owners(*args)
+    with strategy.scope():
+        weights = keras.callbacks.ModelCheckpoint("model.weights.h5", save_weights_only=True)
+        found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()], fits=1)
+        assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all sums
+        OPTIMIZERS["DGC"] = lambda: DGC(0.1)
+        with pytest.raises(ValueError, match="Received: DGC"):
+            train("DGC")
+    saved = keras.saving.load_model(pathlib.Path("model.keras"))
+    for mine, theirs in zip([*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)], found, strict=True):
+        np.testing.assert_array_equal(mine, theirs)
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
+def test_weights_are_those_of_an_optimizer_that_is_not_sharded():
+    for optimizer in OPTIMIZERS:
+        found = []
+        for is_sharded in (False, True):
+            with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
+                found.append(train(optimizer, fits=1))
+        for mine, theirs in zip(*found, strict=True):
+            np.testing.assert_allclose(mine, theirs, rtol=0, atol=1e-6, err_msg=optimizer)
+    with HierarchicalStrategy(shard_optimizer=True).scope():  # on three ranks, a kernel that has not a row for each
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(64)])
+        model.compile("adam", "mse")
+        model.fit(np.ones((6, 2)), np.ones((6, 64)), batch_size=6, verbose=0)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_callbacks_that_change_what_an_optimizer_keeps():
+    x = np.random.default_rng(0).normal(size=(48, 12)).astype("float32")
+    x[24:30], found = np.nan, []
+    for is_sharded in (False, True):
+        keras.utils.set_random_seed(1)
+        with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
+            model = keras.Sequential([keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(12)])
+            model.compile(keras.optimizers.Adam(0.01), "mse")
+        callbacks = [RollbackOnDivergence(every_steps=1), OptimizerRestart(epochs=[1])]
+        history = model.fit(x, np.nan_to_num(x), batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=callbacks).history
+        assert history["rollbacks"] == [1, 2]
+        found.append(model.get_weights())
+    for mine, theirs in zip(*found, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_half_precision():
+    keras.mixed_precision.set_global_policy("mixed_float16")
+    found = []
+    for is_sharded in (False, True):
+        with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
+            found.append(train("Adam", fits=1))
+    for mine, theirs in zip(*found, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-6)
+
+
+def test_what_needs_all_slots_on_each_rank_is_refused():
+    with pytest.raises(ValueError, match="Received: {'compression': 'fp16'}"):
+        HierarchicalStrategy(shard_optimizer=True, compression="fp16")
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_training_goes_on_from_a_checkpoint_on_any_number_of_ranks():
+    """Two processes are stopped in the middle of an epoch; both go on, or one of them alone."""
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    makes = {"Adam": OPTIMIZERS["Adam"], "KFAC": lambda: KFAC(0.1, factor_update_steps=2, inverse_update_steps=3)}
+    for name, optimizer in makes.items():
+        settings = {"optimizer": optimizer, "data": shuffled, "settings": {"every_steps": 2}}
+        whole, _ = run(f"{name} whole", 3, strategy=strategy, **settings)
+        with pytest.raises(InterruptedError):
+            run(f"{name} parts", 3, Stop(1, 3), strategy=strategy, **settings)
+        if strategy.is_chief:
+            shutil.copytree(f"{name} parts", f"{name} alone")
+            alone, _ = run(f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings)
+            for mine, theirs in zip(alone.get_weights(), whole.get_weights(), strict=True):
+                np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=name)
+        strategy.extended.group.barrier(lambda: "go on together")
+        together, _ = run(f"{name} parts", 3, strategy=strategy, **settings)
+        assert_same_weights(together, whole)
+
+
+ELEMENTWISE = {
+    "Adam": lambda: keras.optimizers.AdamW(0.01, weight_decay=0.1, use_ema=keras.__version__ >= "3"),
+    "LARS": lambda: LARS(0.1),  # which needs whole matrices
+}
+
+
+def train_large(optimizer, callbacks=()):
+    """A model of which one layer is larger than all others together, looked up or multiplied."""
+    found = []
+    for is_looked_up in (True, False):
+        keras.utils.set_random_seed(1)
+        rows = np.random.default_rng(0)
+        first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
+        # A word once a batch: Keras's own optimizers take each place of one for a gradient of its own.
+        words = np.concatenate([rows.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
+        x = words if is_looked_up else rows.normal(size=(48, 41)).astype("float32")
+        model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])
+        model.compile(ELEMENTWISE[optimizer](), "mse")
+        for _ in range(2):
+            model.fit(x, rows.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+        found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+    return found
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
+def test_a_large_variable_is_cut_by_rows():
+    slots = Slots()
+    for optimizer in ELEMENTWISE:
+        expected = once(f"large {optimizer}", lambda optimizer=optimizer: train_large(optimizer))
+        strategy = HierarchicalStrategy(shard_optimizer=True)
+        with strategy.scope():
+            found = train_large(optimizer, [slots])
+        if optimizer == "Adam":
+            assert slots.share <= 1.25 * 2 / strategy.size  # which keeps two numbers for each weight
+        for mine, theirs in zip(found, expected, strict=True):
+            np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+
+
+@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
+def test_each_host_has_owners_of_its_own():
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        place_ranks(monkeypatch, per_host=2)
+        strategy = HierarchicalStrategy(shard_optimizer="hosts")
+    slots = Slots()
+    expected = once("large Adam", lambda: train_large("Adam"))
+    with strategy.scope():
+        found = train_large("Adam", [slots])
+    assert slots.share <= 1.25 * 2 / 2
+    for mine, theirs in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)

@@ -1,0 +1,187 @@
+"""Programs drawn at random: what they train on any layout is what they train on one process.
+
+`make soak-equality` draws other ones each day, and more of them.
+"""
+
+import os
+from typing import Any, NamedTuple
+
+import keras
+import numpy as np
+import tensorflow as tf
+from hypothesis import given, Phase, seed, settings
+from hypothesis import strategies as st
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.integration.test_losses import dice, ignoring, KERAS_3, mean, neighbours, total
+from tests.integration.test_metrics import METRICS
+from tests.references import once
+from tests.steps import CHANGES, LOSSES
+from tests.training import dense, init
+
+COUNT, SEED = int(os.environ.get("TFDIST_TEST_PROGRAMS", "7")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
+FEATURES, STEPS, CLASSES = 5, 4, 3
+WORDS = ["a", "b", "c"]
+MEANS = ["sum_over_batch_size", "sum", *(["mean", "mean_with_sample_weight"] if KERAS_3 else [])]
+
+
+class Program(NamedTuple):
+    """What a user may have written."""
+
+    loss: str
+    reduction: str
+    masks: str
+    """Which words of a row count: all, those that `Masking` leaves over, or no layer knows of rows of words at all; or "text",
+    which the model pads to the longest of a batch."""
+    weights: str
+    optimizer: str
+    clips: str
+    accumulates: int
+    regularizes: bool
+    batch_size: int
+    rows: int
+    step: str
+    """The loss of a custom `train_step`, in place of the compiled one; empty for Keras's step."""
+    change: str
+    """What that step does to its gradients."""
+    metric: str
+
+
+PROGRAMS = st.builds(
+    Program,
+    loss=st.sampled_from(["squares", "cross entropy", "ignored labels", "mean", "total", "dice", "neighbours"]),
+    reduction=st.sampled_from(MEANS),
+    masks=st.sampled_from(["no words", "no words", "all words", "some words", "text"]),
+    weights=st.sampled_from(["none", "of rows", "some are 0", "of classes"]),
+    optimizer=st.sampled_from(["SGD", "Adam", "RMSprop", "Adagrad"]),
+    clips=st.sampled_from(["", "", "clipnorm", "clipvalue", "global_clipnorm"]),
+    accumulates=st.sampled_from([0, 0, 2, 3] if KERAS_3 else [0]),
+    regularizes=st.booleans(),
+    batch_size=st.integers(4, 12),
+    rows=st.integers(12, 40),
+    step=st.one_of(st.just(""), st.sampled_from(sorted(LOSSES))),
+    change=st.sampled_from(["", "", *sorted(CHANGES)]),
+    metric=st.sampled_from(["", *sorted(METRICS)]),
+)
+
+
+class Custom(keras.Sequential):
+    def train_step(self, data):
+        x, y = data[:2]
+        with tf.GradientTape() as tape:
+            predictions = self(x, training=True)
+            loss = tf.add_n([LOSSES[self.program().step](y, predictions, self.layers[-1]), *self.losses])
+        gradients = tape.gradient(loss, self.trainable_weights)
+        if self.program().change:
+            gradients = CHANGES[self.program().change]([tf.convert_to_tensor(each) for each in gradients], y)
+        self.optimizer.apply_gradients(zip(gradients, self.trainable_weights, strict=True))
+        return self.compute_metrics(x, y, predictions, None) | {"cost": loss}
+
+
+def loss_of(program: Program) -> Any:
+    """A function of the user's returns one number, whatever reduction a class would have."""
+    functions = {"mean": mean, "total": total, "dice": dice, "neighbours": neighbours}
+    if program.loss in functions:
+        return functions[program.loss]
+    if program.loss == "ignored labels":
+        return ignoring(reduction=program.reduction)
+    if program.loss == "squares":
+        return keras.losses.MeanSquaredError(reduction=program.reduction)
+    return keras.losses.CategoricalCrossentropy(from_logits=True, reduction=program.reduction)
+
+
+def optimizer_of(program: Program) -> Any:
+    kwargs: dict[str, Any] = {program.clips: 0.05} if program.clips else {}
+    if program.accumulates:
+        kwargs["gradient_accumulation_steps"] = program.accumulates
+    # Where gradients are next to nothing, a step would be their sign, which rounding decides.
+    return getattr(keras.optimizers, program.optimizer)(0.01, **kwargs, **({} if program.optimizer == "SGD" else {"epsilon": 1e-2}))
+
+
+def model_of(program: Program) -> Any:
+    shape = (FEATURES,) if program.masks == "no words" else (STEPS, FEATURES)
+    masking = [keras.layers.Masking()] if program.masks == "some words" else []
+    regularizer = "l2" if program.regularizes else None
+    hidden = dense(4, 1, activation="tanh", kernel_regularizer=regularizer, activity_regularizer=regularizer)
+    first = [keras.Input(shape), *masking]
+    if program.masks == "text":
+        embedding = keras.layers.Embedding(len(WORDS) + 2, FEATURES, embeddings_initializer=init(3))
+        vectorization = keras.layers.TextVectorization(vocabulary=WORDS)
+        first = [keras.Input((), dtype="string"), vectorization, embedding, keras.layers.GlobalAveragePooling1D()]
+    model = (Custom if program.step else keras.Sequential)([*first, hidden, dense(CLASSES, 2)])
+    model.program = lambda: program
+    return model
+
+
+def is_flat(program: Program) -> bool:
+    """Whether each sample has one label."""
+    return program.masks in ("no words", "text")
+
+
+def data_of(program: Program) -> tuple[Any, Any, dict[str, Any]]:
+    rng = np.random.default_rng(program.rows)
+    shape = (program.rows,) if is_flat(program) else (program.rows, STEPS)
+    x, labels = rng.normal(size=(*shape, FEATURES)).astype("float32"), rng.integers(0, CLASSES, shape)
+    if program.masks == "some words":
+        x[rng.uniform(size=shape) < 0.4] = 0
+    if program.masks == "text":
+        x = tf.constant([" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.rows)])
+    weights = rng.uniform(size=program.rows).astype("float32")
+    given: dict[str, Any] = {
+        "none": {},
+        "of rows": {"sample_weight": weights},
+        "some are 0": {"sample_weight": np.where(weights < 0.4, 0, weights)},
+        "of classes": {"class_weight": {0: 1.0, 1: 0.5, 2: 3.0}} if is_flat(program) else {},
+    }[program.weights]
+    return x, labels if program.loss == "ignored labels" else np.eye(CLASSES, dtype="float32")[labels], given
+
+
+def trained(program: Program, strategy: Any) -> Any:
+    """The weights and the losses."""
+    with strategy.scope():
+        model = model_of(program)
+        model.compile(optimizer_of(program), loss_of(program), metrics=[METRICS[program.metric]()] if program.metric else [])
+    x, y, given = data_of(program)
+    history = model.fit(x, y, batch_size=program.batch_size, epochs=2, shuffle=False, verbose=0, **given).history
+    return [*(weight.numpy() for weight in model.trainable_weights), *(np.array(history[name]) for name in sorted(history))]
+
+
+def made_valid(program: Program) -> Program:
+    """Custom steps and metrics take one-hot labels, one for each sample."""
+    if not is_flat(program) or program.loss == "ignored labels":
+        program = program._replace(step="", metric="")
+    return program if program.step else program._replace(change="")
+
+
+def is_valid(program: Program) -> bool:
+    """With masks of words, Keras takes neither a loss that is one number nor weights of rows."""
+    is_one_number = program.loss in ("mean", "total", "dice", "neighbours")
+    return is_flat(program) or not (is_one_number or program.weights in ("of rows", "some are 0"))
+
+
+def drawn() -> list[Program]:
+    """Distinct programs, the same on all ranks."""
+    found: list[Program] = []
+
+    @seed(SEED)
+    @settings(max_examples=3 * COUNT, database=None, phases=[Phase.generate])
+    @given(PROGRAMS.map(made_valid).filter(is_valid))
+    def draw(program: Program) -> None:
+        found.append(program)
+
+    draw()
+    distinct = list(dict.fromkeys(found))[:COUNT]
+    assert len(distinct) == COUNT
+    return distinct
+
+
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"), timeout_s=240 + 10 * COUNT)
+def test_random_programs():
+    strategy, differ = tfdist.HierarchicalStrategy(), []
+    for program in drawn():
+        expected = once(("program", program), lambda program=program: trained(program, tf.distribute.get_strategy()))
+        pairs = zip(trained(program, strategy), expected, strict=True)
+        if not all(np.allclose(mine, other, rtol=1e-4, atol=1e-5, equal_nan=True) for mine, other in pairs):
+            differ.append(program)
+    assert not differ, "\n".join(map(str, differ))

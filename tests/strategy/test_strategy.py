@@ -1,0 +1,157 @@
+"""What one process can show of the strategy: arguments, and what it refuses."""
+
+import logging
+import subprocess
+import sys
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import launch_environ, Layout, on_ranks
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.pipeline import PipelineModel
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"devices": "CPU:0"}, "must be a list of names.*Received: devices='CPU:0'"),
+        ({"devices": 2}, "must be a list of names.*Received: devices=2"),
+        ({"elastic": "no"}, "Received: elastic='no'"),
+        ({"devices": ["CPU:9"]}, r"out of \['CPU:0'\]. Received: devices=\['CPU:9'\]"),
+        ({"devices": ["CPU:0", "cpu:0"]}, "each once"),
+        ({"devices": []}, "must be a list of names"),
+        ({"algorithm": "butterfly"}, r"'auto', 'engine', 'ring', .*'hybrid'\]. Received: algorithm='butterfly'"),
+        ({"compression": "zip"}, r"'powersgd'\], or a PowerSGD. Received: compression='zip'"),
+        ({"fusion_bytes": -1}, "Received: fusion_bytes=-1"),
+        ({"communicator": "smoke"}, "Received: communicator='smoke'"),
+    ],
+)
+def test_wrong_arguments(arguments, message):
+    with pytest.raises(ValueError, match=message):
+        tfdist.HierarchicalStrategy(**arguments)
+
+
+def test_repr_has_a_line_for_each_setting():
+    lines = repr(tfdist.HierarchicalStrategy(["/CPU:0"], compression="none")).splitlines()
+    assert lines[0] == "HierarchicalStrategy("
+    assert [line.split("=")[0].strip() for line in lines[1:-1]] == sorted(line.split("=")[0].strip() for line in lines[1:-1])
+    assert "    devices=['CPU:0']," in lines
+
+
+def test_properties_of_one_process():
+    strategy = tfdist.HierarchicalStrategy()
+    assert (strategy.rank, strategy.size, strategy.is_chief, strategy.verbose) == (0, 1, True, 1)
+    assert strategy.num_replicas_in_sync == strategy.topology.num_replicas == 1
+
+
+@on_ranks(Layout(1, 3))
+def test_refusals_with_three_devices():
+    strategy = tfdist.HierarchicalStrategy()
+    assert strategy.num_replicas_in_sync == 3
+    x, y = np.ones((12, 2), "float32"), np.ones((12, 1), "float32")
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+    for data in (
+        {"x": x, "y": y, "batch_size": 2},
+        {"x": tf.data.Dataset.from_tensor_slices((x, y)).batch(2), "shuffle": False},
+    ):
+        with pytest.raises(ValueError, match="batch size=2, replicas=3"):
+            model.fit(verbose=0, **data)
+    model.fit(x, y, batch_size=3, verbose=0)
+    assert model.predict(x[:1], verbose=0).shape == (1, 1)  # fewer rows than replicas
+
+    with pytest.raises(ValueError, match="must be batched"):
+        strategy.experimental_distribute_dataset(tf.data.Dataset.range(9))
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 makes metrics in the scope of the model")
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+def test_refuses_a_model_that_is_compiled_outside():
+    strategy = tfdist.HierarchicalStrategy()
+    x, y = np.ones((4, 2), "float32"), np.ones((4, 1), "float32")
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    for method in (model.fit, model.evaluate):
+        with pytest.raises(ValueError, match="Call `compile` within `strategy.scope"):
+            method(x, y)
+    model.predict(x, verbose=0)
+    with strategy.scope():
+        model.compile("sgd", "mse")
+    model.fit(x, y, verbose=0)
+
+
+@on_ranks(Layout(1, 1))
+def test_refuses_horovods_optimizer():
+    hvd = pytest.importorskip("horovod.tensorflow.keras")
+    hvd.init()
+    strategy = tfdist.HierarchicalStrategy(communicator="local")
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
+    with pytest.raises(ValueError, match="plain optimizer.*Horovod's DistributedOptimizer"):
+        model.fit(np.ones((4, 2)), np.ones((4, 1)), verbose=0)
+
+
+@pytest.mark.filterwarnings("ignore:You are saving your model as an HDF5 file")
+@pytest.mark.parametrize("name", ["model.keras", "model.h5"])
+def test_saving_is_atomic_and_leaves_nothing_else(name, tmp_path, monkeypatch):
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    path = tmp_path / name
+    model.save(path)
+    before = path.read_bytes()
+    keras.models.load_model(path, compile=False)
+    assert [file.name for file in tmp_path.iterdir()] == [name]
+
+    monkeypatch.setattr(keras.Sequential, "get_config", lambda self: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        model.save(path)
+    assert path.read_bytes() == before
+    assert [file.name for file in tmp_path.iterdir()] == [name]
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 writes weights into one file")
+def test_weights_in_several_files_can_be_read(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((400,)), keras.layers.Dense(400), keras.layers.Dense(400)])
+    model.save_weights(tmp_path / "model.weights.json", max_shard_size=0.001)
+    assert len(list(tmp_path.iterdir())) == 3
+    before = model.get_weights()
+    model.set_weights([np.zeros_like(each) for each in before])
+    model.load_weights(tmp_path / "model.weights.json")
+    for ours, theirs in zip(model.get_weights(), before, strict=True):
+        np.testing.assert_array_equal(ours, theirs)
+
+
+def test_a_model_without_our_strategy_is_saved_as_before(tmp_path):
+    tfdist.HierarchicalStrategy()
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    model.save(tmp_path / "model.keras")
+    model.save_weights(tmp_path / "model.weights.h5")
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_one_import_gives_all_parts(tmp_path):
+    program = (
+        "import tfdist; tfdist.callbacks.LearningRateWarmup, tfdist.optimizers.LARS, tfdist.data.rampable, tfdist.mixed_precision"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, env=launch_environ(tmp_path), cwd="/")
+
+
+def test_what_does_nothing_here_is_said(caplog):
+    caplog.set_level(logging.INFO, "tfdist")
+    tfdist.HierarchicalStrategy()
+    layers = [keras.layers.Dense(2), keras.layers.Dense(1)]
+    PipelineModel(keras.Sequential([keras.Input((2,)), *layers]), devices=1, balance="parameters")
+    assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["A pipeline needs two devices"]
+    caplog.clear()
+    tfdist.HierarchicalStrategy(compression="fp16")
+    assert "compression='fp16' does nothing" in caplog.text

@@ -1,0 +1,1 @@
+"""What differs between versions of Keras, TensorFlow and tfdist, and the registry of patches."""

@@ -1,0 +1,135 @@
+"""Every name, argument and option of an earlier release that has a successor; each still works, with a `DeprecationWarning`.
+
+Modules are named by strings and imported on use, so that this file depends on no layer and any may import it.
+"""
+
+import functools
+import importlib
+import importlib.abc
+import importlib.machinery
+import inspect
+import sys
+import types
+import warnings
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+_Class = TypeVar("_Class", bound=type)
+
+_PLANS = ("binary_blocks", "cost", "halving_doubling", "hierarchical", "hybrid", "plan", "ring")
+MOVED_MODULES = {
+    "tfdist.agreement": "tfdist.errors",
+    "tfdist.collectives": "tfdist.plans",
+    **{f"tfdist.collectives.{name}": f"tfdist.plans.{name}" for name in _PLANS},
+    "tfdist.run_function": "tfdist.cluster.run_function",
+    "tfdist.topology": "tfdist.cluster.topology",
+    "tfdist.whole_program": "tfdist.strategy.distribute",
+}
+RENAMED_ARGUMENTS = {
+    "OptimizerHandover": {"center": "center_epoch", "period": "period_epochs", "interval": "interval_epochs"},
+    "OptimizerRestart": {"every": "every_epochs"},
+    "PolynomialDecay": {"end": "minimum"},
+}
+
+
+def _warn(old: str, instead: str) -> None:
+    """Attributes the warning to whoever called the caller: Python shows it only for the user's own code."""
+    warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=3)
+
+
+def _spectrain_staleness(stages: int) -> object:
+    schedule = importlib.import_module("tfdist.pipeline.schedule")
+    return schedule.count_staleness(schedule.one_forward_one_backward, stages)
+
+
+_REMOVED_NAMES = {
+    "tfdist.pipeline.schedule.spectrain_staleness": (_spectrain_staleness, "use count_staleness(one_forward_one_backward, stages)"),
+}
+
+
+def module_getattr(module: str) -> Callable[[str], object]:
+    """The `__getattr__` of a module that has lost names."""
+
+    def find(name: str) -> object:
+        path = f"{module}.{name}"
+        if path not in _REMOVED_NAMES:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        value, instead = _REMOVED_NAMES[path]
+        _warn(path, instead)
+        return value
+
+    return find
+
+
+class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Imports each of `MOVED_MODULES` as a module that forwards to its successor."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        is_package = any(name.startswith(f"{fullname}.") for name in MOVED_MODULES)
+        return importlib.machinery.ModuleSpec(fullname, self, is_package=is_package) if fullname in MOVED_MODULES else None
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        successor = importlib.import_module(MOVED_MODULES[module.__name__])
+        public = [name for name in vars(successor) if not name.startswith("_")]
+
+        def forward(name: str) -> object:
+            if f"{module.__name__}.{name}" in MOVED_MODULES:
+                return importlib.import_module(f"{module.__name__}.{name}")
+            if name not in public:
+                raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+            _warn(f"{module.__name__}.{name}", f"use {successor.__name__}.{name}")
+            return getattr(successor, name)
+
+        vars(module).update(__getattr__=forward, __all__=public)
+
+
+def install_moved_modules() -> None:
+    """Makes the old module paths importable."""
+    sys.meta_path.append(MovedModules())
+
+
+class _RenamedAttribute:
+    """Reads the attribute that holds a renamed argument. It has no setter, so a subclass may use the old name for itself."""
+
+    def __init__(self, old: str, new: str) -> None:
+        self._old, self._new = old, new
+
+    def __get__(self, instance: object, owner: type) -> object:
+        if instance is None:
+            return self
+        _warn(f"{owner.__name__}.{self._old}", f"use {self._new}")
+        return getattr(instance, self._new)
+
+
+def accepts_old_arguments(cls: _Class) -> _Class:
+    """Lets a class take its `RENAMED_ARGUMENTS` as keywords; by position, each successor stands where the old one stood."""
+    renamed, init = RENAMED_ARGUMENTS[cls.__name__], vars(cls)["__init__"]
+    signature = inspect.signature(init)
+
+    @functools.wraps(init)
+    def init_with_old_arguments(*args: object, **kwargs: object) -> None:
+        by_position = list(signature.parameters)[: len(args)]
+        for old, new in renamed.items():
+            if old not in kwargs:
+                continue
+            if new in kwargs or new in by_position:
+                raise TypeError(f"`{old}` is the old name of `{new}`: give only `{new}`. Received: both, for {cls.__name__}.")
+            _warn(f"{cls.__name__}({old}=)", f"use {new}=")
+            kwargs[new] = kwargs.pop(old)
+        init(*args, **kwargs)
+
+    aliases = [signature.parameters[new].replace(name=old, kind=inspect.Parameter.KEYWORD_ONLY) for old, new in renamed.items()]
+    vars(init_with_old_arguments)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), *aliases])
+    attributes = {"__init__": init_with_old_arguments} | {old: _RenamedAttribute(old, new) for old, new in renamed.items()}
+    for name, value in attributes.items():
+        setattr(cls, name, value)
+    return cls
+
+
+def warn_of_fusion_bytes() -> None:
+    """Warns of `tfdist plan --fusion-bytes`."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("always", DeprecationWarning)  # a command has no user code, so Python would hide it
+        _warn("tfdist plan --fusion-bytes", "leave it out to predict for the strategy's default buckets")

@@ -1,0 +1,42 @@
+"""Which Keras this is.
+
+Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `choice.py` describes. A module that does either
+when it is imported, as to define a subclass, must therefore be imported inside a function by whatever `tfdist.strategy` imports;
+one that names Keras's classes in annotations needs `from __future__ import annotations`.
+"""
+
+import importlib
+from types import ModuleType
+from typing import cast, TYPE_CHECKING
+
+from tfdist._compat.keras_package import KerasChoice
+
+choice = KerasChoice()
+
+
+class _LazyKeras:
+    def __getattr__(self, name: str) -> object:
+        # Tools that scan the globals of modules, as doctest and pickle do, must not cause a choice.
+        return getattr(choice.peek() if name.startswith("__") else choice.resolve(), name)
+
+
+class _LazyIsKeras3:
+    def __bool__(self) -> bool:
+        return not choice.resolve().__version__.startswith("2.")
+
+
+if TYPE_CHECKING:
+    import keras as keras
+else:
+    keras = choice.chosen or _LazyKeras()
+KERAS_3 = bool(_LazyIsKeras3()) if choice.chosen else cast(bool, _LazyIsKeras3())
+
+
+def keras_module(name: str) -> ModuleType:
+    """A private module of Keras, such as "src.engine.training"."""
+    return importlib.import_module(f"{choice.resolve().__name__}.{name}")
+
+
+def is_keras_module(name: str) -> bool:
+    """Whether a module is part of Keras, and not of the user's program."""
+    return name.startswith(("keras.", "tf_keras."))

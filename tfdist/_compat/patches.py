@@ -1,0 +1,93 @@
+"""The registry of patches to Keras, TensorFlow and Python: each has a reason, is installed once, and can be undone."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+_ABSENT = object()
+
+
+class Patch:
+    """The attributes that are replaced for one reason. Calling it installs them, once.
+
+    Attributes:
+        name: That of the function that installs it.
+        reason: Why no public hook will do.
+    """
+
+    def __init__(self, install: Callable[[Patch], None], reason: str) -> None:
+        self.name, self.reason, self._install = install.__name__, reason, install
+        self._originals: list[tuple[object, str, object]] = []
+        self._is_installed = False
+        self._lock = threading.RLock()  # replicas are threads
+
+    def __call__(self) -> None:
+        """Installs it, unless it is installed."""
+        with self._lock:
+            if not self._is_installed:
+                self._is_installed = True
+                try:
+                    self._install(self)
+                except BaseException:
+                    self.undo()
+                    raise
+
+    @property
+    def targets(self) -> list[tuple[object, str]]:
+        """The owner and the name of each attribute that is replaced now."""
+        return [(owner, name) for owner, name, _ in self._originals]
+
+    def set(self, owner: object, name: str, value: object) -> None:
+        """Replaces an attribute of a class or module, and remembers what was there."""
+        _replaced.append((self, owner, name))
+        self._originals.append((owner, name, vars(owner).get(name, _ABSENT)))
+        setattr(owner, name, value)
+
+    def undo(self) -> None:
+        """Puts the originals back, after those of any later patch of the same attributes."""
+        while self._originals:
+            owner, name, _ = self._originals[-1]
+            last = max(index for index, (_, *target) in enumerate(_replaced) if target[0] is owner and target[1] == name)
+            if _replaced[last][0] is not self:
+                _replaced[last][0].undo()
+                continue
+            original = self._originals.pop()[2]
+            del _replaced[last]
+            delattr(owner, name) if original is _ABSENT else setattr(owner, name, original)
+        self._is_installed = False
+
+
+# Process-wide, as the classes and modules are that they change.
+PATCHES: list[Patch] = []
+_replaced: list[tuple[Patch, object, str]] = []
+
+
+def patch(reason: str) -> Callable[[Callable[[Patch], None]], Patch]:
+    """Registers a function that replaces attributes by `Patch.set`.
+
+    Example:
+        >>> class Library:
+        ...     answer = 1
+        >>> @patch("The library has no argument for its answer.")
+        ... def patch_answer(patch):
+        ...     patch.set(Library, "answer", 2)
+        >>> patch_answer()
+        >>> Library.answer
+        2
+        >>> patch_answer.undo()
+        >>> Library.answer
+        1
+    """
+
+    def register(install: Callable[[Patch], None]) -> Patch:
+        PATCHES.append(Patch(install, reason))
+        return PATCHES[-1]
+
+    return register
+
+
+def undo_all() -> None:
+    """Leaves Keras and TensorFlow as they were; the next strategy installs its patches again."""
+    for each in reversed(PATCHES):
+        each.undo()

@@ -1,1 +1,0 @@
-"""The only package that touches TensorFlow's internals."""

@@ -1,1 +1,0 @@
-"""One step, and what part of its batch a replica has."""

@@ -1,1 +1,0 @@
-"""What is done to gradients around a sum."""

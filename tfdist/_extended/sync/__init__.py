@@ -1,1 +1,0 @@
-"""Steps that ranks take without waiting for each other."""

@@ -1,1 +1,0 @@
-"""What layers of Keras see in a step."""

@@ -1,1 +1,0 @@
-"""Losses that are, over all replicas, what one process computes."""

@@ -1,1 +1,0 @@
-"""Keras's optimizers, and what ours derive from."""

@@ -1,1 +1,0 @@
-"""The method of a model that is running, and its loop."""

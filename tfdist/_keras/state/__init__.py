@@ -1,1 +1,0 @@
-"""What training goes on from, read and written."""

@@ -1,0 +1,1 @@
+"""Launchers, hosts, ranks and devices."""

@@ -1,0 +1,75 @@
+"""Who takes part in a job."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from tfdist.cluster.topology import Topology
+
+
+@dataclasses.dataclass(frozen=True)
+class World:
+    """Who is there, seen from one rank: whoever needs a number of ranks or replicas asks this.
+
+    ```
+    2 ranks with 2 replicas each      rank 0   rank 1
+    replicas, and parts of a batch    0  1     2  3
+    ```
+
+    Args:
+        rank: This process's rank, from 0.
+        topology: Where each rank is, and how many replicas it has.
+        is_elastic: Whether ranks may go and come while a graph is in use that was built for today's. Defaults to `False`.
+        is_isolated: Whether others work beside these ranks, of which these know nothing until they exchange. Defaults to `False`.
+
+    Example:
+        >>> world = World(1, Topology(("a", "b"), (2, 2)))
+        >>> world.parts, world.num_replicas
+        ([2, 3], 4)
+    """
+
+    rank: int
+    topology: Topology
+    is_elastic: bool = False
+    is_isolated: bool = False
+
+    @property
+    def size(self) -> int:
+        """The number of processes."""
+        return self.topology.size
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether there are other processes, or may be."""
+        return self.size > 1 or self.is_elastic or self.is_isolated
+
+    @property
+    def has_other_replicas(self) -> bool:
+        """Whether there is more than one replica, or may be."""
+        return self.num_replicas > 1 or self.is_elastic or self.is_isolated
+
+    @property
+    def alone(self) -> World:
+        """This rank as if there was no other."""
+        here = Topology((self.topology.hosts[self.rank],), (self.num_local,))
+        return World(0, here, is_isolated=True)
+
+    @property
+    def num_local(self) -> int:
+        """The number of this rank's replicas."""
+        return self.topology.devices[self.rank]
+
+    @property
+    def num_replicas(self) -> int:
+        """The number of all ranks' replicas."""
+        return self.topology.num_replicas
+
+    @property
+    def first_replica(self) -> int:
+        """The number of this rank's first replica among all."""
+        return sum(self.topology.devices[: self.rank])
+
+    @property
+    def parts(self) -> list[int]:
+        """Which parts of a batch this rank's replicas have."""
+        return [self.first_replica + local for local in range(self.num_local)]

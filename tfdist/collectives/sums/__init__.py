@@ -1,1 +1,0 @@
-"""How the tensors of a bucket are summed: one file a way."""

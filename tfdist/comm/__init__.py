@@ -1,0 +1,1 @@
+"""The process group: collectives, their order, and the backends that carry them."""

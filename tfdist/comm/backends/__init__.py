@@ -1,0 +1,1 @@
+"""Communication backends, one package each."""

@@ -1,0 +1,1 @@
+"""The Horovod backend: Gloo on CPUs, NCCL on GPUs."""

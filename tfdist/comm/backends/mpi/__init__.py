@@ -1,0 +1,1 @@
+"""The MPI backend, by mpi4py on NumPy buffers."""

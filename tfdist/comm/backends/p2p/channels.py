@@ -1,0 +1,114 @@
+"""Arrays for one other rank, which travel while both of them compute."""
+
+import math
+import queue
+import threading
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets
+from tfdist.comm.backends.p2p.transport import Transport
+
+
+class Kind(NamedTuple):
+    """What is known of an array before it comes."""
+
+    dimensions: int
+    dtype: Any
+
+
+class Outbox:
+    """Sends messages of several arrays to the only other rank of a transport, one after the other, in a thread of its own."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._waiting: queue.SimpleQueue[tuple[int, np.ndarray]] = queue.SimpleQueue()
+        self._error: Exception | None = None
+        threading.Thread(target=self._work, daemon=True, name="tfdist-outbox").start()
+
+    def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
+        """Hands over arrays; raises what went wrong if a message before this one could not be sent.
+
+        Who expects a later epoch, a number that rises, will not take this message.
+        """
+        if self._error is not None:
+            raise self._error
+        self._waiting.put((epoch, pack(arrays)))
+
+    def _work(self) -> None:
+        while True:
+            epoch, message = self._waiting.get()
+            try:
+                for part in (np.array([epoch, message.size], np.int64), message):
+                    self._transport.wait_some([self._transport.send(part, 1 - self._transport.rank)])
+            except Exception as error:
+                self._error = error
+
+
+class Inbox:
+    """Receives what an `Outbox` sends, as soon as it comes, by a transport that nothing else uses."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._expected: queue.SimpleQueue[int] = queue.SimpleQueue()
+        self._arrived: queue.SimpleQueue[np.ndarray | Exception] = queue.SimpleQueue()
+        threading.Thread(target=self._work, daemon=True, name="tfdist-inbox").start()
+
+    def expect(self, epoch: int, count: int) -> None:
+        """Says that so many messages of an epoch will come; a rank that waits for none can end."""
+        for _ in range(count):
+            self._expected.put(epoch)
+
+    def get(self, kinds: Sequence[Kind]) -> list[np.ndarray]:
+        """Waits for the next message, whose arrays are of these kinds; raises what went wrong if the other rank is gone."""
+        found = self._arrived.get()
+        if isinstance(found, Exception):
+            raise found
+        return unpack(found, kinds)
+
+    def _work(self) -> None:
+        while True:
+            expected = self._expected.get()
+            try:
+                epoch, message = self._receive()
+                while epoch < expected:  # that one was interrupted
+                    epoch, message = self._receive()
+                self._arrived.put(message)
+            except Exception as error:
+                self._arrived.put(error)
+
+    def _receive(self) -> tuple[int, np.ndarray]:
+        about = np.empty(2, np.int64)
+        self._transport.wait_some([self._transport.receive(about, 1 - self._transport.rank)])
+        message = np.empty(about[1], np.uint8)
+        self._transport.wait_some([self._transport.receive(message, 1 - self._transport.rank)])
+        return int(about[0]), message
+
+
+def pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
+    """Arrays as one of bytes, with their shapes before them.
+
+    Example:
+        >>> [each.tolist() for each in unpack(pack([np.eye(2), np.array(3)]), [Kind(2, "float64"), Kind(0, "int64")])]
+        [[[1.0, 0.0], [0.0, 1.0]], 3]
+    """
+    shapes = np.array([size for array in arrays for size in array.shape], np.int64)
+    parts = [np.ascontiguousarray(part).reshape(-1).view(np.uint8) for part in (shapes, *arrays)]
+    *starts, end = aligned_offsets([part.size for part in parts], 1)
+    message = np.empty(end, np.uint8)
+    for start, part in zip(starts, parts, strict=True):
+        message[start : start + part.size] = part
+    return message
+
+
+def unpack(message: np.ndarray, kinds: Sequence[Kind]) -> list[np.ndarray]:
+    """The arrays that `pack` was given, without a copy."""
+    count = sum(kind.dimensions for kind in kinds)
+    left = iter(message[: 8 * count].view(np.int64).tolist())
+    shapes = [[next(left) for _ in range(kind.dimensions)] for kind in kinds]
+    sizes = [math.prod(shape) * np.dtype(kind.dtype).itemsize for shape, kind in zip(shapes, kinds, strict=True)]
+    _, *starts, _ = aligned_offsets([8 * count, *sizes], 1)
+    parts = (message[start : start + size] for start, size in zip(starts, sizes, strict=True))
+    return [part.view(kind.dtype).reshape(shape) for part, kind, shape in zip(parts, kinds, shapes, strict=True)]

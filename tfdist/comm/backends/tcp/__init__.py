@@ -1,0 +1,1 @@
+"""The TCP backend, which needs no library."""

@@ -1,0 +1,48 @@
+"""Ports on which ranks can be called."""
+
+import random
+import socket
+from collections.abc import Callable
+from typing import Any
+
+from tfdist.cluster.slurm import PORTS
+
+
+def free_ports(count: int) -> list[int]:
+    """Some ports that nobody uses on this machine, at random, so that they are hopefully free on others too."""
+    found: list[int] = []
+    for port in random.SystemRandom().sample(PORTS, len(PORTS)):
+        if len(found) == count:
+            break
+        try:
+            socket.create_server(("", port)).close()
+        except OSError:
+            continue
+        found.append(port)
+    return found
+
+
+def find_addresses(allgather: Callable[[Any], list[Any]], own_host: str = "") -> tuple[str, ...]:
+    """Where processes can call each other that reach each other already, by rank.
+
+    Args:
+        allgather: Gives what each of them has passed to it, by rank.
+        own_host: Where others reach this host. Defaults to its name.
+    """
+    names = allgather(socket.gethostname())
+    ports = allgather(free_ports(names.count(socket.gethostname())))
+    # The first rank of a host chooses for all that are there, or two might choose the same.
+    chosen = [ports[names.index(name)][names[:rank].count(name)] for rank, name in enumerate(names)]
+    hosts = allgather(own_host or socket.gethostname()) if len(set(names)) > 1 else ["127.0.0.1"] * len(names)
+    return tuple(f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True))
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Host and port.
+
+    Example:
+        >>> split_address("[::1]:2222")
+        ('::1', 2222)
+    """
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)

@@ -1,0 +1,250 @@
+"""The process group: all that a feature knows of communication."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.distribute import cross_device_utils
+
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.comm.backends.communicator import Communicator
+from tfdist.comm.backends.local import connect
+from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.executor import create_local_executor, Executor
+from tfdist.comm.gather import gather_samples, Samples
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.reducers.selection import create_subgroup
+from tfdist.comm.step_clock import StepClock
+from tfdist.comm.tensors import Copies, gather_strings, Gradient, merge_duplicates
+from tfdist.errors import RankMismatchError, UnsupportedError
+
+_Batch = TypeVar("_Batch")
+Purpose = Callable[[], str]
+"""Says what a rank is about to do, for the consistency check of a barrier."""
+
+
+class ProcessGroup:
+    """Collectives over all devices of all ranks: on tensors, in a graph or eagerly, and on arrays of the host.
+
+    All ranks must call the same methods in the same order; each barrier checks that they do.
+
+    Attributes:
+        global_world: All ranks, also while this one is isolated.
+        is_isolated: Whether tensor collectives stay within this rank, as in the local step of a sync policy.
+        has_constants: Whether a graph was built with the numbers of `world`, and must be traced again when they change.
+        first_random_stream: The first stream of random numbers of this rank's replicas; it stays when ranks change.
+    """
+
+    is_isolated = has_constants = False
+
+    def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
+        self._control, self._backend = communicator
+        self._global_executor, self._local_executor = executor, create_local_executor()
+        self.global_world, self.first_random_stream = world, world.first_replica
+        with tf.device("CPU:0"):
+            self._fingerprint = tf.Variable(0, dtype=tf.int64, trainable=False, name="tfdist_fingerprint")
+            self._shards = tf.Variable([*world.parts, world.num_replicas], dtype=tf.int64, trainable=False, name="tfdist_shards")
+
+    # Membership --------------------------------------------------------------------------------------------------------------
+
+    @property
+    def active_world(self) -> World:
+        """The ranks that collectives reach now; for decisions that stay right when ranks change."""
+        return self.global_world.alone if self.is_isolated else self.global_world
+
+    @property
+    def world(self) -> World:
+        """The same, for numbers that may become constants of a graph."""
+        self.has_constants |= not tf.executing_eagerly() and not self.is_isolated
+        return self.active_world
+
+    @property
+    def rank(self) -> int:
+        return self.world.rank
+
+    @property
+    def size(self) -> int:
+        return self.world.size
+
+    @property
+    def _executor(self) -> Executor:
+        return self._local_executor if self.is_isolated else self._global_executor
+
+    def reconfigure(self, world: World) -> None:
+        """Continues with other ranks."""
+        self.global_world = world
+        self._shards.assign([*world.parts, world.num_replicas])
+
+    def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
+        """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks may change."""
+        if not self.global_world.is_elastic:
+            return self.active_world.parts, self.active_world.num_replicas
+        *shards, num_replicas = tf.unstack(self._shards.read_value())
+        return shards, num_replicas
+
+    def split(self, groups: Sequence[Sequence[int]]) -> Subgroup:
+        """This rank's subgroup among disjoint groups of ranks."""
+        return create_subgroup(self._backend, groups)
+
+    # Barriers ----------------------------------------------------------------------------------------------------------------
+
+    def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
+        """Waits for all ranks, and returns the sum of their integers."""
+        return self._executor.barrier(purpose, value)
+
+    def all_reduce_max(self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample") -> tf.Tensor:
+        """A barrier that returns the largest of the ranks' integers."""
+        return self._executor.barrier(lambda: purpose, value, greatest=True)
+
+    def step_barrier(self, purpose: Purpose, samples: tf.Tensor) -> tf.Tensor:
+        """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size."""
+        fingerprint = self._fingerprint.read_value()
+        with tf.control_dependencies([fingerprint]):
+            self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
+        return self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0))
+
+    def round_barrier(self, purpose: Purpose, samples: int) -> float:
+        """The same after local steps; returns this rank's share of their samples."""
+        total = int(self._global_executor.barrier(purpose, samples, self.last_fingerprint))
+        return samples / total if total else 1 / self.global_world.size
+
+    def record_fingerprint(self, fingerprint: tf.Tensor) -> None:
+        """Keeps the fingerprint of the batch that was read, for the next step's barrier."""
+        tf.raw_ops.AssignVariableOp(resource=self._fingerprint.handle, value=fingerprint)  # `assign` takes four times as long
+
+    @property
+    def last_fingerprint(self) -> int:
+        return abs(int(self._fingerprint.numpy()))
+
+    def mismatch_in(self, message: str) -> RankMismatchError | None:
+        """The error behind a message of TensorFlow, which passes on only the text of what a barrier raises."""
+        found = self._global_executor.mismatch
+        return found if found is not None and str(found) in message else None
+
+    # Tensors -----------------------------------------------------------------------------------------------------------------
+
+    def all_reduce(
+        self,
+        values: Sequence[Copies],
+        state: ReducerState | None = None,
+        owners: Sequence[int] | None = None,
+        *,
+        merges_slices: bool = True,
+    ) -> list[Gradient]:
+        """Sums each value over this rank's devices and over all ranks: dense ones in buckets, sparse ones by all-gather.
+
+        Args:
+            values: The copies of each value, one for each device.
+            state: The residuals of compression, for values that may be compressed; None for an exact sum.
+            owners: The only rank that needs each dense sum, which makes this a reduce-scatter; others get None.
+            merges_slices: Whether the slices of a sparse value that have the same index may be added up.
+        """
+        dense = [index for index, copies in enumerate(values) if not isinstance(copies[0], tf.IndexedSlices)]
+        tensors = [values[index] for index in dense]
+        if owners is None:
+            sums = self._executor.all_reduce(tensors, state)
+        else:
+            sums = self._executor.to_owners(tensors, [owners[index] for index in dense])
+        totals = dict(zip(dense, sums, strict=True))
+        return [totals[i] if i in totals else self._all_reduce_sparse(copies, merges_slices) for i, copies in enumerate(values)]
+
+    def _all_reduce_sparse(self, copies: Copies, merges: bool) -> tf.IndexedSlices:
+        merge = merge_duplicates if merges else lambda slices: slices
+        with tf.device(copies[0].device):
+            local = merge(cross_device_utils.aggregate_tensors_or_indexed_slices(copies, tf.add_n))
+        if not self.active_world.has_peers:
+            return local
+        values, indices = self._executor.all_gather(local.values), self._executor.all_gather(local.indices)
+        return merge(tf.IndexedSlices(values, indices, local.dense_shape))
+
+    def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
+        """Each value as its owner has it."""
+        return self._executor.from_owners(values, owners)
+
+    def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Concatenates the tensors of all ranks along axis 0, where their lengths may differ."""
+        if tensor.dtype != tf.string or not self.active_world.has_peers:
+            return self._executor.all_gather(tensor)
+        return gather_strings(tensor, self._executor.all_gather, lambda length: self.all_reduce_max(length, "gather strings"))
+
+    def all_gather_samples(self, copies: Sequence[Samples]) -> Samples:
+        """The samples of all replicas in the order of the batch, given those of this rank's."""
+        return gather_samples(copies, self.all_gather)
+
+    @property
+    def compresses(self) -> bool:
+        """Whether `all_reduce` compresses when it is given a state."""
+        return self._executor.compresses
+
+    @property
+    def is_low_rank(self) -> bool:
+        """Whether a compressed sum holds parts of earlier steps, and only a few directions of this one."""
+        return self._executor.sends_little
+
+    def fits_one_message(self, values: list[Copies]) -> bool:
+        """Whether values are small enough to be all-reduced together, uncompressed."""
+        return self._executor.is_one_message(values)
+
+    # Arrays of the host ------------------------------------------------------------------------------------------------------
+
+    def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
+        """The arrays of all ranks, stacked by rank."""
+        self.barrier(lambda: purpose or f"gather an array of {array.shape}")
+        return self._control.all_gather_array(array[None])
+
+    def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
+        """The array of one rank; all have passed a barrier, and give an array of its shape and dtype."""
+        return self._control.broadcast_array(array, root)
+
+    def broadcast_rows(self, array: np.ndarray, root: int) -> np.ndarray:
+        """The same where the arrays of other ranks may have another number of rows."""
+        (rows,) = self.broadcast_array(np.array([len(array)]), root)
+        return self.broadcast_array(array if self.rank == root else np.zeros((rows, *array.shape[1:]), array.dtype), root)
+
+    def broadcast_bytes(self, message: bytes) -> bytes:
+        """The message of rank 0."""
+        self.barrier(lambda: "receive a message of rank 0")
+        return self._control.broadcast_bytes(message)
+
+    # Timing ------------------------------------------------------------------------------------------------------------------
+
+    def measure_steps(self, clock: StepClock | None) -> None:
+        """Lets a clock time the steps that are traced from now on; None ends that."""
+        self._executor.clock = clock
+
+    def timed_read(self, next_batch: Callable[[], _Batch]) -> _Batch:
+        """Reads a batch; while steps are timed, this counts as input time."""
+        clock = self._executor.clock
+        return next_batch() if clock is None else clock.reading(next_batch)
+
+
+class LocalGroup(ProcessGroup):
+    """The one process of a strategy that is not ours, under which our optimizers and callbacks work too."""
+
+    def __init__(self, strategy: tf.distribute.Strategy) -> None:
+        # It may be created while a step is traced, so it has none of the variables that only our steps use.
+        self._strategy = strategy
+        self._control, self._backend = connect(None)
+        self._global_executor = self._local_executor = create_local_executor()
+
+    @property
+    def active_world(self) -> World:
+        if self._strategy.extended._in_multi_worker_mode():
+            raise UnsupportedError(
+                "To reach other processes, this needs tfdist.HierarchicalStrategy.", strategy=type(self._strategy).__name__
+            )
+        return World(0, Topology(("localhost",), (int(self._strategy.num_replicas_in_sync),)))
+
+
+def is_ours(strategy: tf.distribute.Strategy | None) -> bool:
+    """Whether a strategy is a `HierarchicalStrategy`; patches do nothing under any other."""
+    return hasattr(getattr(strategy, "extended", None), "group")
+
+
+def group_of(strategy: tf.distribute.Strategy) -> ProcessGroup:
+    """The process group of any strategy."""
+    return strategy.extended.group if is_ours(strategy) else LocalGroup(strategy)

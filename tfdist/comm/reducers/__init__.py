@@ -1,0 +1,1 @@
+"""Bucket reducers: the ways to all-reduce one bucket of tensors."""

@@ -1,1 +1,0 @@
-"""How it is sent: one room an engine, and plans that run over messages."""

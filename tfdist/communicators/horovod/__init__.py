@@ -1,1 +1,0 @@
-"""Horovod's operations: Gloo on CPUs, NCCL on GPUs."""

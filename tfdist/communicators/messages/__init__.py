@@ -1,1 +1,0 @@
-"""Plans that run over messages from rank to rank."""

@@ -1,1 +1,0 @@
-"""MPI by mpi4py, on NumPy buffers."""

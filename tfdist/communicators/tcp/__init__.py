@@ -1,1 +1,0 @@
-"""Ranks that reach each other by TCP alone."""

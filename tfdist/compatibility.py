@@ -1,0 +1,140 @@
+"""The one table of features that cannot be combined, with the reason for each.
+
+Components, optimizers and callbacks only say which features they are; none tests for another. `python -m tfdist.compatibility`
+prints the table for docs/compatibility.md.
+"""
+
+import enum
+import sys
+from collections.abc import Mapping
+from typing import NamedTuple, TypeAlias
+
+from tfdist.errors import IncompatibleFeaturesError
+
+
+class Feature(enum.Enum):
+    """What a job may use, by the name that messages and docs give it."""
+
+    ACCUMULATION = "gradient accumulation"
+    ASYNC_PIPELINE = "an asynchronous pipeline schedule"
+    BACKGROUND_SYNC = "`fragments` or `BoundedStaleness`"
+    COMPRESSION = "`compression`"
+    CUSTOM_STEP = "a custom `train_step` or `compute_loss`"
+    DGC = "`DGC`"
+    ELASTIC = "elastic training"
+    EMA = "`use_ema`"
+    EPOCH_PIPELINE = "a pipeline over ranks or with an asynchronous schedule"
+    FEDERATED = "`FederatedAveraging`"
+    GLOBAL_CLIPPING = "clipping by the global norm"
+    HOROVOD = "the Horovod backend"
+    KERAS_2 = "Keras 2"
+    KFAC = "`KFAC`"
+    LOCAL_WEIGHTS = "`LocalSGD`, `DiLoCo` or `FederatedAveraging`"
+    LOSS_SCALING = "loss scaling"
+    MID_EPOCH_CHECKPOINTS = "`CheckpointAndResume(every_steps=)`"
+    MULTI_PROCESS = "several processes"
+    NATIVE_ALL_REDUCE = '`algorithm="engine"`'
+    ORDERED_BACKEND = "the MPI or TCP backend"
+    PER_RANK_DATA = "a dataset with `AutoShardPolicy.FILE` or `OFF`"
+    PER_STEP_CALLBACK = "a callback that needs the global loss or gradient of each step"
+    PIPELINE = "a pipeline"
+    PIPELINE_OVER_RANKS = "a pipeline over ranks"
+    POWER_SGD = "`PowerSGD`"
+    PROXIMAL = "`FederatedAveraging(proximal=)`"
+    ROLLBACK = "`RollbackOnDivergence`"
+    SHARDING = "`shard_optimizer`"
+    STALE_GRADIENTS = "`BoundedStaleness`"
+    STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `start_step`, `scope` and `fragments`"
+    STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
+    SYNC = "`sync`"
+    XLA = "`jit_compile=True`"
+
+
+Features: TypeAlias = Mapping[Feature, object]
+"""The features in use, each with the value that an error shows for it. A value that is None or False means "not in use"."""
+
+
+class Conflict(NamedTuple):
+    """Features that cannot all be used at once."""
+
+    features: tuple[Feature, ...]
+    reason: str
+
+
+def _conflict(names: str, reason: str) -> Conflict:
+    return Conflict(tuple(Feature[name] for name in names.split()), reason)
+
+
+CONFLICTS = (
+    _conflict("SHARDING COMPRESSION", "gradients are reduced to their owners uncompressed"),
+    _conflict("SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
+    _conflict("SHARDING PIPELINE", "both decide which rank updates a variable"),
+    _conflict("SHARDING SYNC", "all shards must be updated in the same step"),
+    _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
+    _conflict("SHARDING ACCUMULATION", "a rank receives only the gradients of the variables that it updates"),
+    _conflict("SHARDING EMA KERAS_2", "Keras 2 updates the average of all variables in the optimizer's step"),
+    _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
+    _conflict("ELASTIC COMPRESSION", "the residual of a lost rank would be lost with it"),
+    _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
+    _conflict("ELASTIC PIPELINE", "the stages of a lost rank would be lost with it"),
+    _conflict("ELASTIC STATEFUL_SYNC", "subgroups, reductions in flight and a client's data cannot be recovered"),
+    _conflict("ELASTIC STEPS_PER_EXECUTION", "only one batch is held for repeating a step"),
+    _conflict("ELASTIC ACCUMULATION", "the accumulated gradients of a lost rank would be lost with it"),
+    _conflict("ELASTIC DGC", "the residual of a lost rank would be lost with it"),
+    _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
+    _conflict("SYNC PIPELINE", "the stages of a pipeline communicate in every step"),
+    _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
+    _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
+    _conflict("BACKGROUND_SYNC COMPRESSION", "background reductions are not compressed"),
+    _conflict("BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND", "its own all-reduce cannot run beside other collectives"),
+    _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
+    _conflict("LOCAL_WEIGHTS EMA", "each rank would end with the average of its own weights"),
+    _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
+    _conflict("STALE_GRADIENTS LOSS_SCALING", "a late gradient has an earlier loss scale; bfloat16 needs none"),
+    _conflict("PROXIMAL LOSS_SCALING", "the proximal term would be divided by the loss scale; bfloat16 needs none"),
+    _conflict("FEDERATED STEPS_PER_EXECUTION", "clients begin and end between two steps"),
+    _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),
+    _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
+    _conflict("PIPELINE KFAC", "K-FAC needs the inputs of all layers for the whole batch at once"),
+    _conflict("PIPELINE_OVER_RANKS COMPRESSION", "stages reduce their gradients uncompressed; `pipelined=True` compresses"),
+    _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
+    _conflict("PIPELINE_OVER_RANKS PER_RANK_DATA", "all stages must read the same samples"),
+    _conflict("PIPELINE_OVER_RANKS DGC", "DGC reduces over all ranks, not over those of one stage"),
+    _conflict("PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING", "stages have no common step at which to skip an update"),
+    *(
+        _conflict(f"{pipeline} {name}", 'it needs the gradients of all stages at once; `schedule="gpipe"` in one process has them')
+        for pipeline in ("PIPELINE_OVER_RANKS", "ASYNC_PIPELINE")
+        for name in ("GLOBAL_CLIPPING", "ACCUMULATION", "EMA")
+    ),
+    _conflict("EPOCH_PIPELINE MID_EPOCH_CHECKPOINTS", "no checkpoint holds the minibatches in flight; use `every_epochs`"),
+    _conflict("EPOCH_PIPELINE ROLLBACK", "the minibatches in flight would continue after a rollback; use `TerminateOnNaN`"),
+    _conflict("POWER_SGD DGC", "both compress the same matrices"),
+    _conflict("XLA MULTI_PROCESS", "ranks communicate from the host, which a compiled step cannot call"),
+    _conflict("XLA KFAC", "K-FAC inverts its factors on the host"),
+)
+
+
+def check_compatible(*in_use: Features) -> None:
+    """Refuses the first combination of the table that is in use.
+
+    Raises:
+        IncompatibleFeaturesError: Which names the features and the reason.
+    """
+    values = {feature: value for each in in_use for feature, value in each.items() if value is not None and value is not False}
+    for features, reason in CONFLICTS:
+        if all(feature in values for feature in features):
+            first, *others = (feature.value for feature in features)
+            raise IncompatibleFeaturesError(
+                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Leave out one of them.",
+                **{feature.name.lower(): values[feature] for feature in features},
+            )
+
+
+def markdown_table() -> str:
+    """The table for the docs."""
+    rows = [(first.value, " and ".join(each.value for each in others), reason) for (first, *others), reason in CONFLICTS]
+    return "".join(f"| {' | '.join(row)} |\n" for row in [("feature", "cannot be combined with", "because"), ("---",) * 3, *rows])
+
+
+if __name__ == "__main__":
+    sys.stdout.write(markdown_table())

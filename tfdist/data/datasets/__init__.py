@@ -1,0 +1,1 @@
+"""Distributed `tf.data` datasets and iterators."""

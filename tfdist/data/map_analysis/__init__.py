@@ -1,0 +1,1 @@
+"""Decides whether a `map` function treats each sample independently."""

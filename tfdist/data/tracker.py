@@ -1,0 +1,43 @@
+"""Tracks which dataset the steps read, to explain a failure or a difference between ranks."""
+
+import json
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, is_trained_on
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.datasets.chain import facts_of, static_batch_size
+from tfdist.data.diagnosis import NUMBER_BITS, reason_of
+
+
+class InputTracker:
+    """What the steps of a strategy read.
+
+    Attributes:
+        dataset: The user's dataset that was iterated last; None if none was.
+        trains_on_global_batches: Whether every rank needs all samples in `fit`, as the stages of a pipeline do.
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+        self.dataset: tf.data.Dataset | None = None
+        self.trains_on_global_batches = False
+
+    @property
+    def batch_size(self) -> int | None:
+        """The global batch size, if the dataset fixes it."""
+        return None if self.dataset is None else static_batch_size(self.dataset)
+
+    def reads_global_batches(self, call: Call | None) -> bool:
+        """Whether each rank reads all samples in a Keras method; elastic ranks do, to take over those of a lost one."""
+        return (self._group.global_world.is_elastic and call is not None) or (self.trains_on_global_batches and is_trained_on(call))
+
+    def describe(self) -> str:
+        """What is known of the dataset, as JSON."""
+        return json.dumps(facts_of(self.dataset) if self.dataset is not None else {})
+
+    def explain_failure(self, message: str) -> str:
+        """Puts which batch could not be read, and why, into the first line of a message: other ranks see only that."""
+        number, size = self._group.last_fingerprint % 2**NUMBER_BITS, self.batch_size
+        which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""
+        return f"Rank {self._group.rank} cannot read batch {number + 1} of its dataset{which}: {reason_of(message)}\n{message}"

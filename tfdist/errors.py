@@ -1,0 +1,69 @@
+"""The errors that tfdist raises. Each derives from the built-in type that a caller would expect, so `except ValueError` works."""
+
+
+class TfdistError(Exception):
+    """The base class of all errors of tfdist.
+
+    Args:
+        message: What is wrong, and what to do about it.
+        **received: The values at fault, which are appended to the message.
+
+    Attributes:
+        received: These values, by name.
+
+    Example:
+        >>> error = InvalidArgumentError("`steps` must be 1 or more.", steps=0)
+        >>> str(error), error.received
+        ('`steps` must be 1 or more. Received: steps=0.', {'steps': 0})
+    """
+
+    ag_pass_through = True  # AutoGraph would replace it by an error of its own
+
+    def __init__(self, message: str, /, **received: object) -> None:
+        facts = ", ".join(f"{name}={value!r}" for name, value in received.items())
+        super().__init__(f"{message} Received: {facts}." if received else message)
+        self.received = received
+
+
+class InvalidArgumentError(TfdistError, ValueError):
+    """An argument, option or environment variable has a value that is not allowed."""
+
+
+class ArgumentTypeError(TfdistError, TypeError):
+    """An argument has the wrong type, or was given twice."""
+
+
+class UnsupportedError(TfdistError, ValueError):
+    """A model, optimizer, dataset or callback cannot be distributed as it is."""
+
+
+class UnsupportedStepError(UnsupportedError):
+    """A training, test or prediction step would give another result on several replicas than in one process."""
+
+
+class IncompatibleFeaturesError(UnsupportedError):
+    """Features cannot be used together; `received` has their names in `tfdist.compatibility.Feature`, in lower case."""
+
+
+class CheckpointError(TfdistError, ValueError):
+    """A checkpoint or other stored file is damaged, or does not fit the model."""
+
+
+class UsageError(TfdistError, RuntimeError):
+    """Something was called at the wrong time or place, such as after TensorFlow has started, or outside of `fit`."""
+
+
+class LaunchError(TfdistError, RuntimeError):
+    """The job could not start or was started wrongly: its launcher, backend, devices or packages do not fit."""
+
+
+class RankMismatchError(TfdistError, RuntimeError):
+    """The ranks of a job disagree on what they do, on their settings or on their data."""
+
+
+class CommunicationError(TfdistError, ConnectionError):
+    """Another rank cannot be reached."""
+
+
+class DivergenceError(TfdistError, ValueError):
+    """Training has produced NaN or infinity, and cannot continue."""

@@ -1,1 +1,0 @@
-"""What each rank reads of a dataset."""

@@ -1,1 +1,0 @@
-"""What TensorFlow's ops make of the rows of a batch."""

@@ -1,0 +1,1 @@
+"""Adapters to `tf.distribute` and Keras."""

@@ -1,0 +1,216 @@
+"""The adapter to `tf.distribute`: hands its calls to the step runner, the process group and the state store."""
+
+import contextlib
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import tensorflow as tf
+from tensorflow.python.distribute import cross_device_ops, device_util, distribute_utils, mirrored_strategy, values_util
+from tensorflow.python.eager import def_function
+
+from tfdist._compat.calls import current_call, is_trained_on
+from tfdist.cluster.world import World
+from tfdist.comm.tensors import mean
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
+from tfdist.data.datasets.iteration_count import count_iterators
+from tfdist.data.datasets.per_rank import PerRankInput
+from tfdist.dataflow.sources import declare_metric_state
+from tfdist.integration.losses.gradients import patch_optimizers
+from tfdist.integration.replica_context import patch_replica_context
+from tfdist.integration.variables import MirroredVariable, OnReadVariable, OUR_CLASSES
+from tfdist.state.host_variable import host_variable
+from tfdist.step.analysis.replica_count_reads import user_frame
+from tfdist.step.batch_shard import BatchShard
+from tfdist.step.conditions import patch_cond
+from tfdist.step.replicas import corrector
+from tfdist.step.runner import StepRunner
+
+
+class HierarchicalExtended(mirrored_strategy.MirroredExtended):
+    """MirroredStrategy's extended, whose reductions, data and variables span all ranks.
+
+    Attributes:
+        runner: Runs the steps.
+        group: Its process group.
+        means: The numbers that the last custom step returned, as means over the global batch, by name.
+        drawer: Returns for whom replicas draw random numbers: the model that runs, or the strategy.
+    """
+
+    def __init__(self, strategy: tf.distribute.Strategy, devices: list[str], runner: StepRunner) -> None:
+        self.runner, self.group = runner, runner.group
+        self.means: dict[str, Any] = {}
+        self.drawer: Callable[[], Any] = lambda: None
+        self._whole_steps: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        # What Keras reads of TensorFlow's own strategy for several processes.
+        self._cluster_resolver = None
+        self._task_type, self._task_id = "worker", self.group.rank
+        super().__init__(strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice())
+        patch_replica_context()
+        patch_cond()
+        count_iterators()
+
+    # Who and how many ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _world(self) -> World:
+        return self.group.active_world
+
+    @property
+    def _num_replicas_in_sync(self) -> Any:
+        step, replicas = self.runner.context.step, self._world.num_replicas
+        is_in_step = step is not None and tf.distribute.get_replica_context() is not None
+        if replicas > 1 and (not is_in_step or corrector() is not None) and (frame := user_frame()) is not None:
+            return self.runner.replica_count_reads.read(replicas, frame, step.model if step else None)
+        if step is None or not is_in_step:
+            return replicas
+        if step.averages:
+            return BatchShard.of_share(self._world.num_replicas, tf.ones([]))  # there is nothing to divide a loss by
+        return self._world.num_replicas if step.shards is None else step.shards[values_util.get_current_replica_id_as_int()]
+
+    def _get_replica_id_in_sync_group(self, replica_id: Any) -> Any:
+        return self.group.global_world.first_replica + replica_id
+
+    def _get_local_replica_id(self, replica_id_in_sync_group: Any) -> Any:
+        return replica_id_in_sync_group - self.group.global_world.first_replica
+
+    def _in_multi_worker_mode(self) -> bool:
+        return self._world.has_peers
+
+    @property
+    def should_checkpoint(self) -> bool:
+        # By this, Keras 2 lets all other ranks write to folders that it removes again.
+        return self._world.rank == 0
+
+    @property
+    def should_save_summary(self) -> bool:
+        return self._world.rank == 0
+
+    def _use_merge_call(self) -> bool:
+        # Without merge_call, TensorFlow would reduce over this process's devices only.
+        return self._world.has_peers or super()._use_merge_call()
+
+    # Data ------------------------------------------------------------------------------------------------------------------
+
+    def _experimental_distribute_dataset(self, dataset: Any, options: Any) -> Any:
+        if self.runner.sync.has_client_data and is_trained_on(current_call()):
+            return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
+        return distribute_dataset(dataset, self._container_strategy(), self.runner.inputs)
+
+    def _distribute_datasets_from_function(self, dataset_fn: Callable[[Any], Any], options: Any) -> Any:
+        context = tf.distribute.InputContext(self._world.size, self._world.rank, self._world.num_replicas)
+        with tf.device("CPU:0"):
+            return RankDataset(PerRankInput(dataset_fn(context), self.group), self._container_strategy())
+
+    def _experimental_distribute_values_from_function(self, value_fn: Callable[[Any], Any]) -> Any:
+        world, make = self._world, tf.distribute.experimental.ValueContext
+        contexts = [make(world.first_replica + local, world.num_replicas) for local in range(world.num_local)]
+        return distribute_utils.regroup([value_fn(each) for each in contexts], always_wrap=True)
+
+    # A step ----------------------------------------------------------------------------------------------------------------
+
+    def _call_for_each_replica(self, fn: Any, args: Any, kwargs: Any) -> Any:
+        is_inside = self.runner.context.step is not None
+        if not is_inside:
+            self.drawer = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
+        if is_inside:
+            # Optimizers call replicas again where these decide something together.
+            from tfdist.integration.optimizers.loss_scale import check_decision  # subclasses Keras: see `_compat/keras_version.py`
+
+            check_decision(getattr(fn, "__self__", None))
+        if is_inside or not self._world.has_other_replicas:
+            return super()._call_for_each_replica(fn, args, kwargs)
+        if isinstance(fn, def_function.Function):
+            check_compatible({Feature.XLA: fn._jit_compile or None, Feature.MULTI_PROCESS: self._world.size > 1})
+            outputs, self.means = self._whole_step(fn)(*args, **(kwargs or {}))
+            return outputs
+        if self.runner.analyzes(getattr(current_call(), "model", None)):
+            patch_optimizers()
+        outputs, self.means = self.runner.run(fn, args, kwargs, super()._call_for_each_replica)
+        return outputs
+
+    def _whole_step(self, fn: Any) -> Any:
+        """A user's `tf.function`, with what comes before the replicas and after them: TensorFlow traces it but once."""
+        if fn not in self._whole_steps:
+            function, autograph = fn.python_function, tf.__internal__.autograph
+            run = tf.autograph.experimental.do_not_convert(self._call_for_each_replica)
+
+            def step(*args: Any, **kwargs: Any) -> Any:
+                # The means are returned too, since nothing else of a graph can be used outside of it.
+                return run(autograph.tf_convert(function, autograph.control_status_ctx()), args, kwargs), self.means
+
+            self._whole_steps[fn] = fn._clone(python_function=step)
+        return self._whole_steps[fn]
+
+    # Sums ------------------------------------------------------------------------------------------------------------------
+
+    def _batch_reduce_to(self, reduce_op: Any, value_destination_pairs: Any, options: Any) -> Any:
+        # Keras sums gradients to their variables. Anything else may be statistics, which no compression must touch.
+        places = [to for _, to in value_destination_pairs]
+        if all(isinstance(to, MirroredVariable) and to.trainable for to in places):
+            totals = self.runner.exchange(value_destination_pairs)
+        else:
+            weighted = [self.runner.context.weighted(value, is_gradient=False) for value, _ in value_destination_pairs]
+            totals = self.runner.all_reduce(weighted)
+        if reduce_op == tf.distribute.ReduceOp.MEAN:
+            totals = [mean(total, self.group.world.num_replicas) for total in totals]
+        return [
+            cross_device_ops.simple_broadcast(total, to, always_mirrored=True) for total, to in zip(totals, places, strict=True)
+        ]
+
+    def _reduce_to(self, reduce_op: Any, value: Any, destinations: Any, options: Any) -> Any:
+        if not self._world.has_peers:
+            return super()._reduce_to(reduce_op, value, destinations, options)
+        if isinstance(value, int | float):
+            return cross_device_ops.reduce_non_distributed_value(reduce_op, value, destinations, self._num_replicas_in_sync)
+        if distribute_utils.is_mirrored(value) and reduce_op == tf.distribute.ReduceOp.MEAN:
+            return value
+        if isinstance(value, tf.distribute.DistributedValues):
+            return self._batch_reduce_to(reduce_op, [(value, destinations)], options)[0]
+        # One value a rank, such as whether a dataset has another batch.
+        value = tf.convert_to_tensor(value)
+        if value.dtype == tf.int64 and value.shape.num_elements() == 1 and reduce_op == tf.distribute.ReduceOp.SUM:
+            return tf.reshape(self.group.barrier(lambda: "ask whether there is more data", tf.reshape(value, [])), value.shape)
+        total = self.runner.all_reduce([[value]])[0]
+        return total if reduce_op == tf.distribute.ReduceOp.SUM else mean(total, self.group.world.size)
+
+    def _gather_to_implementation(self, value: Any, destinations: Any, axis: int, options: Any) -> Any:
+        local = tf.concat(self._container_strategy().experimental_local_results(value), axis)
+        order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
+        gathered = tf.transpose(self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order))
+        return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)
+
+    # Variables -------------------------------------------------------------------------------------------------------------
+
+    def _create_variable(self, next_creator: Any, **kwargs: Any) -> Any:
+        # An optimizer places each slot beside its variable; slots are updated from sums, so no replica has its own.
+        slot_of = kwargs.get("colocate_with")
+        variable = super()._create_variable(next_creator, **kwargs)
+        cls = OUR_CLASSES.get(type(variable))
+        if cls is None:
+            return variable
+        # TensorFlow takes the classes from a table of its module; ours add behaviour, not state.
+        variable.__class__ = cls
+        variable.tfdist_slot_of = slot_of
+        self.runner.initial_values.add(variable)
+        self.runner.state.track(variable)
+        if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:
+            for copy in variable.values:
+                declare_metric_state(copy.handle)
+            with tf.init_scope(), tf.device("CPU:0"):
+                start = variable.values[0].read_value()
+                if self._world.has_peers:
+                    variable.tfdist_total = host_variable(start, variable.dtype)
+                variable.distribute_total(start)
+        return variable
+
+    @contextlib.contextmanager
+    def placing_on(self, device: str) -> Iterator[None]:
+        """Variables that are made in here are on a device of a stage, though this process's replica computes elsewhere."""
+        before: Any = self._devices
+        self._devices: Any = (device_util.canonicalize(device),)
+        try:
+            yield
+        finally:
+            self._devices = before

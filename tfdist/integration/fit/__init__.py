@@ -1,0 +1,1 @@
+"""Hooks into `fit`, `evaluate` and `predict`."""

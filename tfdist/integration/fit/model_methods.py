@@ -1,0 +1,88 @@
+"""Wraps `fit`, `evaluate`, `predict` and their `_on_batch` forms, to tell the strategy what runs."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import inspect
+from collections.abc import Callable, Iterator
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, METHODS, note_callbacks, within
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import is_ours
+from tfdist.data.diagnosis import reads_data
+from tfdist.integration.fit.unwrapped_model import check_distributed
+from tfdist.integration.losses.losses import patch_custom_losses
+from tfdist.step.runner import runner_of
+
+
+@patch("tf.distribute tells a strategy neither the model nor the arguments of the method that runs, and Keras has no hook for it.")
+def patch_model_methods(patch: Patch) -> None:
+    """Lets `current_call` know what runs, with its callbacks and its epoch iterator."""
+    for name in METHODS:
+        patch.set(keras.Model, name, _wrapped(getattr(keras.Model, name)))
+    create = keras.callbacks.CallbackList.__init__
+
+    @functools.wraps(create)
+    def create_and_note(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
+        create(self, *args, **kwargs)
+        note_callbacks(self)
+
+    patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
+    importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}").patch_epoch_iterator()
+
+
+def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
+    from tfdist.integration.fit.file_callbacks import file_callbacks_once  # subclasses Keras: see `_compat/keras_version.py`
+
+    name, signature = method.__name__, inspect.signature(method)
+
+    @functools.wraps(method)
+    def run(self: keras.Model, *args: object, **kwargs: object) -> object:
+        try:
+            given = signature.bind(self, *args, **kwargs)
+        except TypeError:
+            return method(self, *args, **kwargs)  # which says what is wrong
+        given.apply_defaults()
+        call, strategy = Call(name, self, given.arguments), self.distribute_strategy
+        patch_custom_losses(self)
+        if name in ("fit", "train_on_batch"):
+            check_distributed(self)
+        if name == "train_on_batch" and is_ours(strategy):
+            strategy.preflight.before_train_on_batch(call)
+        if given.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):
+            given.arguments["verbose"], call.is_silenced = 0, True
+        is_our_fit, completed = name == "fit" and is_ours(strategy), False
+        if is_our_fit:
+            strategy.preflight.before_fit(given.arguments)
+        with within(call):
+            try:
+                with _explaining_errors(strategy), file_callbacks_once(call):
+                    result = method(*given.args, **given.kwargs)
+                completed = True
+                return result
+            finally:
+                if is_our_fit:
+                    strategy.preflight.after_fit(self, completed=completed)
+
+    return run
+
+
+@contextlib.contextmanager
+def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
+    """Recovers a mismatch of ranks from TensorFlow's error, and says which batch could not be read."""
+    try:
+        yield
+    except tf.errors.OpError as error:
+        if not is_ours(strategy):
+            raise
+        runner = runner_of(strategy)
+        if mismatch := runner.group.mismatch_in(error.message):
+            raise mismatch.with_traceback(None) from None
+        if not reads_data(error.message):
+            raise
+        raise type(error)(error.node_def, error.op, runner.inputs.explain_failure(error.message)) from error

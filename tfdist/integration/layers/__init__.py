@@ -1,0 +1,1 @@
+"""Patches of layers whose result depends on the whole batch."""

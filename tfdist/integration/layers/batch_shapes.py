@@ -1,0 +1,102 @@
+"""Patches of operations whose output is as wide as the longest sample of a batch, such as the one behind `TextVectorization`."""
+
+import functools
+import threading
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import label
+from tfdist.step.replicas import corrector, current_step, in_replica, step_context
+
+_thread = threading.local()  # a replica's thread lives for one step
+
+
+def patch_batch_shapes() -> None:
+    """Makes them as wide as the longest sample of all replicas, in Keras's steps."""
+    to_tensor, to_sparse, sequence_mask = tf.RaggedTensor.to_tensor, tf.RaggedTensor.to_sparse, tf.sequence_mask
+
+    @functools.wraps(to_tensor)
+    def to_global_tensor(
+        self: tf.RaggedTensor, default_value: object = None, name: str | None = None, shape: Sequence[int | None] | None = None
+    ) -> tf.Tensor:
+        dense, rank = to_tensor(self, default_value, name, shape), self.shape.rank
+        if not _is_in_step() or rank is None:
+            return dense
+        given = tf.get_static_value(shape) if tf.is_tensor(shape) else [None] * rank if shape is None else list(shape)
+        is_open = [given is not None and axis > 0 and self.shape[axis] is None and _is_open(given[axis]) for axis in range(rank)]
+        if any(is_open) and _can_communicate(self.row_splits):
+            _thread.has_ragged = True
+            local, static = tf.shape(dense, tf.int64), dense.shape
+            dense = to_tensor(self, default_value, name, tf.where(is_open, _largest(local), local))
+            dense.set_shape([None if is_free else length for is_free, length in zip(is_open, static, strict=True)])
+        if corrector() is not None and not dense.dtype.is_floating:
+            label(dense, Dependence(Form.SAMPLES))  # the layout of ragged tensors says nothing more about the samples
+        return dense
+
+    @functools.wraps(to_sparse)
+    def to_global_sparse(self: tf.RaggedTensor, name: str | None = None) -> tf.SparseTensor:
+        sparse = to_sparse(self, name)
+        if not _is_in_step() or not _can_communicate(self.row_splits):
+            return sparse
+        shape = tf.concat([sparse.dense_shape[:1], _largest(sparse.dense_shape)[1:]], 0)
+        return tf.SparseTensor(sparse.indices, sparse.values, shape)
+
+    row_lengths = tf.RaggedTensor.row_lengths
+
+    @functools.wraps(row_lengths)
+    def noting_row_lengths(self: tf.RaggedTensor, *args: object, **kwargs: object) -> tf.Tensor:
+        _thread.has_ragged = True
+        return row_lengths(self, *args, **kwargs)
+
+    tf.RaggedTensor.row_lengths = noting_row_lengths
+
+    @functools.wraps(sequence_mask)
+    def global_sequence_mask(lengths: tf.Tensor, maxlen: tf.Tensor | None = None, *args: object, **kwargs: object) -> tf.Tensor:
+        # The mask of a ragged tensor must be as wide as that becomes; any other fits what the step has cut for itself.
+        is_of_ragged = getattr(_thread, "has_ragged", False) and maxlen is None and isinstance(lengths, tf.Tensor)
+        if is_of_ragged and _is_in_step() and _can_communicate(lengths):
+            maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
+        return sequence_mask(lengths, maxlen, *args, **kwargs)
+
+    tf.RaggedTensor.to_tensor, tf.RaggedTensor.to_sparse, tf.sequence_mask = (
+        to_global_tensor,
+        to_global_sparse,
+        global_sequence_mask,
+    )
+
+
+def _is_in_step() -> bool:
+    step = step_context().step if in_replica() else None
+    return step is not None and step.is_of_keras
+
+
+def _can_communicate(lengths: tf.Tensor) -> bool:
+    """Only for a whole batch, and where all replicas arrive: not in a branch, a loop or another function."""
+    current = corrector()
+    if current is not None and current.peek(lengths).form is not Form.SAMPLES:
+        return False
+    if current_step().graph is tf.compat.v1.get_default_graph() and not (current and current.replica.has_branched):
+        return True
+    if current is not None:
+        step_context().warn(
+            "it pads samples to the longest inside a branch, loop or nested tf.function, where that is each replica's own"
+        )
+    return False
+
+
+def _is_open(length: object) -> bool:
+    return length is None or (not tf.is_tensor(length) and length == -1)
+
+
+def _largest(lengths: tf.Tensor) -> tf.Tensor:
+    """The maximum of each element of a vector over all replicas, and at least 0."""
+
+    def merged(strategy: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
+        return tf.reduce_max(strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value)), 0)
+
+    largest = tf.maximum(tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],)), 0)
+    largest.set_shape(lengths.shape)
+    label(largest, Dependence())
+    return largest

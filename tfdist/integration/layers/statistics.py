@@ -1,0 +1,51 @@
+"""Patches that tell the analysis of a step what Keras's own layers do with a batch."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
+from tfdist.dataflow.corrector import using
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import label
+from tfdist.step.replicas import corrector
+
+
+def patch_layer_statistics() -> None:
+    """Batch normalization stays per replica unless it is `synchronized`, as in every framework."""
+    owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
+    normalize = owner.call
+
+    @functools.wraps(normalize)
+    def call(self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
+        if (current := corrector()) is None or not isinstance(inputs, tf.Tensor):
+            return normalize(self, inputs, *args, **kwargs)
+        given = current.exact(inputs)
+        with using(None):
+            outputs = normalize(self, given.tensor, *args, **kwargs)
+        label(outputs, given.dependence.but(constants=None, is_constant=False, is_zero=False))
+        return outputs
+
+    call.__signature__ = inspect.signature(normalize)  # type: ignore[attr-defined]  # Keras 2 does not follow `__wrapped__`
+    owner.call = call
+    if KERAS_3:
+        _patch_activity_regularizers()
+
+
+def _patch_activity_regularizers() -> None:
+    """Keras 3 divides their penalty by the batch size, which is an anonymous constant where shapes are static."""
+    add_loss = keras.layers.Layer.add_loss
+
+    @functools.wraps(add_loss)
+    def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
+        current, caller = corrector(), sys._getframe(1)
+        is_penalty = caller.f_code.co_name == "__call__" and is_keras_module(caller.f_globals["__name__"])
+        if current is not None and current.replica.has_static_sizes and is_penalty and isinstance(loss, tf.Tensor):
+            label(loss, Dependence(Form.PARTIAL))
+        add_loss(self, loss)
+
+    keras.layers.Layer.add_loss = add

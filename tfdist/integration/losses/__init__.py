@@ -1,0 +1,1 @@
+"""Patches of losses, metrics and gradient tapes."""

@@ -1,0 +1,67 @@
+"""Proves that a metric only adds sums over samples to its state, so that each replica may update it with its own."""
+
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+
+from tfdist.dataflow import sizes
+from tfdist.dataflow.analysis import Analysis
+from tfdist.dataflow.conversions import CannotConvertError
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import for_any_batch_size, label
+from tfdist.dataflow.sources import is_metric_state, Sources
+from tfdist.errors import UnsupportedStepError
+
+_WRITES = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
+
+
+def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
+    """Traces `update(*samples)` for batches of any size, without running it; False if there is any doubt."""
+
+    def traced(*tensors: tf.Tensor) -> None:
+        for tensor in tensors:
+            label(tensor, Dependence(Form.SAMPLES))
+        update(*tensors)
+
+    try:
+        graph = for_any_batch_size(traced, samples).get_concrete_function().graph
+    except Exception:  # it is the user's code, and may need values, or a known batch size
+        return False
+    sources, doubts = Sources(), list[str]()
+    analysis = Analysis(sources, doubts.append)
+    uses = [op for op in graph.get_operations() if op.type != "ReadVariableOp" and _has_effect(op)]
+    try:
+        adds_sums = all(_adds_a_sum(op, analysis, sources) for op in uses)
+    except (CannotConvertError, UnsupportedStepError):
+        return False
+    return bool(uses) and adds_sums and not doubts and not analysis.has_guessed
+
+
+def _has_effect(op: tf.Operation) -> bool:
+    return "PyFunc" in op.type or any(tensor.dtype == tf.resource for tensor in op.inputs)
+
+
+def _adds_a_sum(op: tf.Operation, analysis: Analysis, sources: Sources) -> bool:
+    if op.type not in _WRITES or not is_metric_state(sources.handle(op.inputs[0])):
+        return False
+    added = op.inputs[1]
+    if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`
+        total = _origin(added)
+        others = [each for each in total.inputs if not _reads(_origin(each), op.inputs[0])]
+        if total.type not in ("Add", "AddV2") or len(others) != 1:
+            return False
+        (added,) = others
+    found = analysis.resolve(added).dependence
+    found = sizes.as_number(found) if found.form is Form.SIZE else found
+    is_sum = found.form in (Form.PARTIAL, Form.SHARED) and found.scale == (1, 1) and not found.doubt
+    return found.is_zero or is_sum
+
+
+def _origin(tensor: tf.Tensor) -> tf.Operation:
+    while tensor.op.type in ("Cast", "Identity"):
+        tensor = tensor.op.inputs[0]
+    return tensor.op
+
+
+def _reads(op: tf.Operation, handle: tf.Tensor) -> bool:
+    return op.type == "ReadVariableOp" and op.inputs[0] is handle

@@ -1,0 +1,114 @@
+"""Patches of tapes and optimizers, by which the gradient of any loss becomes that of one process."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.variables import unwrap
+from tfdist.dataflow.corrector import Gradient, using
+from tfdist.step.replicas import corrector, current_step, in_replica, step_context
+
+Differentiate = Callable[[object, object, object], object]
+"""Takes targets, sources and output gradients, which may be nested."""
+
+
+def patch_gradients() -> None:
+    """Lets `GradientTape.gradient` and `tf.gradients` scale their targets; outside of Keras's steps they do as before."""
+    of_tape, of_graph = tf.GradientTape.gradient, tf.gradients
+
+    @functools.wraps(of_tape)
+    def gradient(
+        self: tf.GradientTape, target: object, sources: object, output_gradients: object = None, *args: object, **kwargs: object
+    ) -> object:
+        is_open = self._recording or self._tape is None  # of a tape that is used up, the original says so
+        recording = contextlib.nullcontext() if is_open else self
+        return _differentiate(lambda *given: of_tape(self, *given, *args, **kwargs), target, sources, output_gradients, recording)
+
+    @functools.wraps(of_graph)
+    def gradients(ys: object, xs: object, grad_ys: object = None, *args: object, **kwargs: object) -> object:
+        xs = list(xs) if isinstance(xs, list | tuple) else [xs]
+        return _differentiate(lambda *given: of_graph(*given, *args, **kwargs), ys, xs, grad_ys, contextlib.nullcontext())
+
+    tf.GradientTape.gradient, tf.gradients = gradient, gradients
+
+
+def _differentiate(
+    original: Differentiate, target: object, sources: object, seeds: object, recording: contextlib.AbstractContextManager[object]
+) -> object:
+    if not in_replica() or step_context().step is None:
+        return original(target, sources, seeds)
+    targets, flat = tf.nest.flatten(target), [unwrap(source) for source in tf.nest.flatten(sources)]
+    is_dense = all(isinstance(each, tf.Tensor) and each.dtype.is_floating for each in targets)
+    current = corrector()
+    if current is None or not is_dense or not targets:
+        current_step().losses += targets
+        may_have_samples = seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
+        is_averaged = step_context().averages and not current_step().is_analyzed
+        if may_have_samples and is_averaged and all(isinstance(source, tf.Variable) for source in flat):
+            # TensorFlow differentiates the sum of per-sample losses, which the step's average must not weight.
+            seeds = [tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype) for loss in targets]
+        return original(target, sources, seeds)
+    if seeds is not None:
+        with recording:
+            pairs = zip(targets, tf.nest.flatten(seeds), strict=True)
+            targets = [each if seed is None else each * tf.stop_gradient(tf.cast(seed, each.dtype)) for each, seed in pairs]
+    found = current.differentiate(targets, flat, recording, lambda losses, by: tf.nest.flatten(original(losses, by, None)))
+    return tf.nest.pack_sequence_as(sources, found)
+
+
+def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
+    """In a step that is not analyzed: what cancels the replica's share if a loss has a value for each sample, else 1."""
+    if loss.shape.rank == 0:
+        return tf.ones([])
+    inverse = tf.math.divide_no_nan(1.0, tf.cast(step_context().batch_share(), tf.float32))
+    # A length that is not known before a batch comes is that of the batch.
+    if loss.shape[0] is None:
+        return inverse
+    return tf.where(tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0]), inverse, 1.0)
+
+
+def patch_optimizers() -> None:
+    """Lets all optimizer classes that exist by now correct the gradients that a step has changed; it may be called again."""
+    bases = [keras.optimizers.Optimizer] if KERAS_3 else [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
+    name, wrap = ("apply", _correcting_apply) if KERAS_3 else ("apply_gradients", _correcting_apply_gradients)
+    classes = set(bases) | (set() if KERAS_3 else {keras.mixed_precision.LossScaleOptimizer})
+    new = list(classes)
+    while new:
+        new = [each for cls in new for each in type.__subclasses__(cls) if each not in classes]
+        classes.update(new)
+    for cls in classes:
+        method = getattr(cls, name, None)
+        if method is not None and (name in vars(cls) or cls in bases) and not hasattr(method, "tfdist_corrects"):
+            wrapped = functools.wraps(method)(wrap(method))
+            wrapped.tfdist_corrects = True  # type: ignore[attr-defined]
+            setattr(cls, name, wrapped)
+
+
+def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
+    def apply(self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object) -> object:
+        if (current := corrector()) is None:
+            return original(self, grads, *args, **kwargs)
+        grads = [current.for_optimizer(gradient, is_reduced=False) for gradient in grads]
+        with using(None):
+            return original(self, grads, *args, **kwargs)
+
+    return apply
+
+
+def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[..., object]:
+    def apply_gradients(
+        self: keras.optimizers.Optimizer, grads_and_vars: Iterable[tuple[Gradient, tf.Variable]], *args: object, **kwargs: object
+    ) -> object:
+        if (current := corrector()) is None:
+            return original(self, grads_and_vars, *args, **kwargs)
+        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not kwargs.get("experimental_aggregate_gradients", True)
+        pairs = [(current.for_optimizer(gradient, is_reduced=is_reduced), variable) for gradient, variable in grads_and_vars]
+        with using(None):
+            return original(self, pairs, *args, **kwargs)
+
+    return apply_gradients

@@ -1,0 +1,245 @@
+"""Patches of metrics, by which their state over all replicas is that of one process.
+
+```
+the metric's state                                how it is updated
+sums over samples: Keras's, or proved of yours    each replica adds its own samples, and the copies are summed
+a Mean or Sum that is given a reduced value       each replica adds its weighted part of that value
+anything else: a maximum, a tf.Variable, NumPy    the global batch is gathered, and each process updates the metric once
+```
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.user_code import is_library_module, user_classes
+from tfdist._compat.variables import unwrap
+from tfdist.dataflow import sizes
+from tfdist.dataflow.corrector import Corrector, using
+from tfdist.dataflow.dependence import Form
+from tfdist.integration.losses.additive import is_additive
+from tfdist.step.replicas import as_one_process, compares_rows, corrector, current_step, in_replica, step_context
+
+Update = Callable[..., object]
+_thread = threading.local()
+# The proof traces a metric's update once more, which each replica and each retraced step would repeat.
+_is_additive: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
+
+
+def patch_metrics() -> None:
+    """Wraps `update_state` of all metric classes, also of those that are defined later."""
+    base = keras.metrics.Metric
+    keras.metrics.Mean.update_state = _weighting_scalars(keras.metrics.Mean.update_state)
+    inherited = vars(base).get("__init_subclass__")
+
+    def patch_subclass(cls: type, /, **kwargs: object) -> None:
+        (inherited.__get__(None, cls) if inherited else super(base, cls).__init_subclass__)(**kwargs)
+        _patch_class(cls)
+
+    base.__init_subclass__ = classmethod(patch_subclass)
+    classes = [base]
+    while classes := [each for cls in classes for each in type.__subclasses__(cls)]:
+        for cls in classes:
+            _patch_class(cls)
+
+
+def _patch_class(cls: type) -> None:
+    method = inspect.getattr_static(cls, "update_state")
+    is_container = cls.__module__.endswith("compile_utils") and is_library_module(cls.__module__)
+    is_abstract = method is keras.metrics.Metric.update_state
+    if not is_container and not is_abstract and not hasattr(method, "tfdist_distributes"):
+        cls.update_state = _distributing(method)  # type: ignore[attr-defined]
+
+
+@contextlib.contextmanager
+def _flag(name: str) -> Iterator[None]:
+    before = getattr(_thread, name, False)
+    setattr(_thread, name, True)
+    try:
+        yield
+    finally:
+        setattr(_thread, name, before)
+
+
+def following_outputs(call: Update) -> Update:
+    """Marks the time in which the only means that are updated are those of the outputs' losses, in Keras 3."""
+    return _flag("follows_outputs")(call)
+
+
+def _weighting_scalars(original: Update) -> Update:
+    """`Mean.update_state`, which would count a scalar once for each replica: here by the replica's share."""
+
+    @functools.wraps(original)
+    def update_state(self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None) -> object:
+        if in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
+            if getattr(_thread, "follows_outputs", False):
+                # Keras would count the samples only where it knows their number before a batch comes.
+                count = step_context().sample_count()
+                sample_weight = tf.where(count < 0, step_context().batch_share(), tf.cast(count, tf.float32))
+            elif sample_weight is None:
+                share = step_context().batch_share()
+                sample_weight = [share] * len(values) if isinstance(values, list | tuple) else share
+        return original(self, values, sample_weight=sample_weight)
+
+    return update_state
+
+
+def _distributing(original: Update) -> Update:
+    # A `tf.function` is traced once, and would keep one replica's view of the batch.
+    function = getattr(original, "python_function", original)
+
+    @functools.wraps(function)
+    def update_state(self: keras.metrics.Metric, *args: object, **kwargs: object) -> object:
+        autograph = tf.__internal__.autograph
+        status = autograph.control_status_ctx()
+        if function is not original and not tf.executing_eagerly():
+            status = type(status)(type(status.status).ENABLED)
+        converted = autograph.tf_convert(function, status, convert_by_default=False)
+        if getattr(_thread, "is_updating", False) or not in_replica() or step_context().step is None:
+            return converted(self, *args, **kwargs)
+        with _flag("is_updating"):
+            return _update(self, functools.partial(converted, self), args, kwargs)
+
+    # Keras 2 converts `update_state` by AutoGraph: the user's code must be converted, and ours not.
+    update_state.autograph_info__ = None  # type: ignore[attr-defined]
+    update_state.tfdist_distributes = True  # type: ignore[attr-defined]
+    update_state.__signature__ = inspect.signature(function)  # type: ignore[attr-defined]
+    return update_state
+
+
+def _update(metric: keras.metrics.Metric, update: Update, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+    current, is_builtin = corrector(), _is_builtin(metric)
+    if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
+        # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken for the replica's part.
+        if current is not None and (isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()):
+            args, kwargs = _parts(current, metric, *args, **kwargs), {}
+        with using(None):
+            return update(*args, **kwargs)
+    given = _Arguments(current, args, kwargs)
+    samples = given.tensors(given.samples)
+    compares = is_builtin and compares_rows(metric, samples[:2][-1].shape.rank if samples else None)
+    with using(None):
+        if (is_builtin and not compares and (samples or not given.is_changed)) or (not samples and current is None):
+            return given.call(update, samples)
+        if _adds_sums(metric, update, given):
+            with as_one_process():
+                return given.call(update, samples)
+        if not step_context().can_communicate():
+            step_context().warn(
+                f"the metric {metric.name!r} is updated inside a branch, loop or nested tf.function, by each replica"
+            )
+            return given.call(update, samples)
+        _update_once(update, given)
+        return None
+
+
+def _is_builtin(metric: keras.metrics.Metric) -> bool:
+    """Whether Keras wrote all of a metric, and it was created under the strategy, so that its state is summed."""
+    function = getattr(metric, "_fn", None)
+    is_plain = function is None or (inspect.isfunction(function) and is_library_module(function.__module__))
+    is_distributed = all(isinstance(unwrap(variable), tf.distribute.DistributedValues) for variable in metric.variables)
+    return is_plain and is_distributed and not user_classes(metric)
+
+
+def _parts(current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None) -> tuple[object, object]:
+    """What one replica must give to a `Mean` or `Sum`."""
+    if isinstance(values, tf.RaggedTensor | tf.SparseTensor):
+        return values, sample_weight
+    tensor = tf.cast(unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64)
+    value, is_mean = current.for_average(tensor), isinstance(metric, keras.metrics.Mean)
+    # A constant may have been computed from this replica's samples where Python sees their values or their number.
+    may_be_local = current.replica.has_static_sizes and value.dependence.is_constant
+    if value.dependence.form is Form.SAMPLES or (may_be_local and tensor.shape.rank):
+        weight = current.exact(sample_weight).tensor if isinstance(sample_weight, tf.Tensor) else sample_weight
+        return values if value.tensor is tensor else value.tensor, weight
+    if not is_mean:
+        if may_be_local:
+            current.replica.warn(f"the metric {metric.name!r} is given a Python number, which each replica adds")
+            return values, sample_weight
+        return current.convert(tensor, lambda value: current.as_degree(value, 1)).tensor, sample_weight
+    if sample_weight is None:
+        return value.tensor, current.replica.share if tensor.shape.rank else None
+    weight = tf.convert_to_tensor(unwrap(sample_weight))
+    found = current.convert(weight, lambda value: value).dependence
+    found = sizes.as_number(found) if found.form is Form.SIZE else found
+    if found.form is Form.SHARED and (found.degree == 1 or current.replica.has_static_sizes):
+        return value.tensor, weight  # the number of samples
+    weight = current.convert(tf.cast(weight, tensor.dtype), lambda value: current.as_degree(value, 1)).tensor
+    return value.tensor if found.form is Form.SHARED else current.exact(tensor).tensor, weight
+
+
+class _Arguments:
+    """What `update_state` was given, flattened, with the values of one process.
+
+    Attributes:
+        values: The arguments, followed by the Keras masks of those that have one.
+        samples: The places of those that have a batch axis.
+        is_changed: Whether some were rebuilt.
+    """
+
+    def __init__(self, current: Corrector | None, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        self._structure, self.is_changed = (args, kwargs), False
+        flat = tf.nest.flatten(self._structure)
+        self.values = [tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each for each in flat]
+        masks = {place: getattr(each, "_keras_mask", None) for place, each in enumerate(self.values)}
+        self._masked = [place for place, mask in masks.items() if mask is not None]
+        self.values += [masks[place] for place in self._masked]
+        self.samples = []
+        for place, given in enumerate(self.values):
+            has_samples = isinstance(given, tf.Tensor | tf.RaggedTensor | tf.SparseTensor) and given.shape.rank != 0
+            if current is not None and isinstance(given, tf.Tensor):
+                value = current.exact(given)
+                self.values[place], is_changed = value.tensor, value.tensor is not given
+                may_be_local = current.replica.has_static_sizes and not is_changed
+                has_samples &= value.dependence.form is not Form.SHARED or may_be_local
+                self.is_changed |= is_changed
+            if has_samples:
+                self.samples.append(place)
+
+    def tensors(self, places: list[int]) -> list[tf.Tensor]:
+        return [self.values[place] for place in places]
+
+    def call(self, update: Update, tensors: list[tf.Tensor], places: list[int] | None = None) -> object:
+        """Calls `update` with other tensors at some places, by default at those of the samples."""
+        values = list(self.values)
+        for place, tensor in zip(self.samples if places is None else places, tensors, strict=True):
+            values[place] = tensor
+        count = len(values) - len(self._masked)
+        for place, mask in zip(self._masked, values[count:], strict=True):
+            values[place]._keras_mask = mask
+        args, kwargs = tf.nest.pack_sequence_as(self._structure, values[:count])
+        return update(*args, **kwargs)
+
+
+def _adds_sums(metric: keras.metrics.Metric, update: Update, given: _Arguments) -> bool:
+    samples = given.tensors(given.samples)
+    if tf.executing_eagerly() or not samples or not all(isinstance(each, tf.Tensor) and each.shape.rank for each in samples):
+        return False
+    if metric not in _is_additive:
+        with as_one_process(), current_step().having(shards=None, written={}, by_hand={}):
+            _is_additive[metric] = is_additive(lambda *tensors: given.call(update, list(tensors)), samples)
+    return _is_additive[metric]
+
+
+def _update_once(update: Update, given: _Arguments) -> None:
+    """Updates a metric outside of the replicas, where its variables behave as those of one process."""
+    places = [place for place, each in enumerate(given.values) if isinstance(each, tf.Tensor) or place in given.samples]
+
+    def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> None:
+        pairs = zip(places, map(strategy.experimental_local_results, values), strict=True)
+        whole = [
+            strategy.extended.group.all_gather_samples(copies) if place in given.samples else copies[0] for place, copies in pairs
+        ]
+        with as_one_process():
+            given.call(update, whole, places)
+
+    tf.distribute.get_replica_context().merge_call(merged, args=tuple(given.tensors(places)))

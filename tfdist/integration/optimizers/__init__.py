@@ -1,0 +1,1 @@
+"""Adapters to Keras's optimizers, and the base classes of ours."""

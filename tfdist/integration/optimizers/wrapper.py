@@ -1,0 +1,123 @@
+"""Optimizers around optimizers."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.added_slots import with_added_slots
+from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
+from tfdist._compat.optimizers.slots import Slots
+from tfdist.integration.optimizers.reduction import all_reduce_gradients
+
+
+def _of_inner(name: str) -> property:
+    """An attribute of the other optimizer."""
+    return property(
+        lambda self: getattr(self.inner_optimizer, name), lambda self, value: setattr(self.inner_optimizer, name, value)
+    )
+
+
+class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
+    """An optimizer that does something to the gradients, and leaves the variables to another one.
+
+    ```
+    apply_local(gradients, variables)     called in each replica, with what it computed itself
+    apply_reduced(sums, variables)           the same, with the sums over all replicas
+    ```
+    """
+
+    wants_local = False
+
+    def __init__(self, optimizer: Any, name: str) -> None:
+        super().__init__(**({"learning_rate": 0.0, "name": name} if KERAS_3 else {"name": name, "jit_compile": False}))
+        self.inner_optimizer = optimizer
+
+    def apply_local(self, gradients: Gradients, variables: Variables) -> None:
+        """Takes a step, given what one replica computed."""
+        self.apply_reduced(all_reduce_gradients(gradients, variables), variables)
+
+    @abc.abstractmethod
+    def apply_reduced(self, sums: Gradients, variables: Variables) -> None:
+        """Takes a step, given the sums over all replicas."""
+
+    def create_variables(self, variables: Variables) -> None:
+        """Makes what this optimizer keeps; called once."""
+
+    # What Keras calls --------------------------------------------------------------------------------------------------------
+
+    def build(self, variables: Any) -> None:
+        if not getattr(self, "_wrapper_is_built", False):
+            self._wrapper_is_built = True
+            if KERAS_3:
+                super().build(variables)
+            else:
+                self._build_index_dict(variables)
+            self.create_variables(list(variables))
+        build(self.inner_optimizer, list(variables))
+
+    @tf.autograph.experimental.do_not_convert
+    def apply(self, grads: Any, trainable_variables: Any = None) -> None:
+        variables = list(self._trainable_variables if trainable_variables is None else trainable_variables)
+        if not self.built:
+            self.build(variables)
+        self.apply_local(*_with_gradients(grads, variables))
+
+    if not KERAS_3:
+
+        @tf.autograph.experimental.do_not_convert
+        def apply_gradients(self, grads_and_vars: Any, name: Any = None, **kwargs: Any) -> Any:
+            grads, variables = zip(*grads_and_vars, strict=True)
+            with tf.init_scope():
+                self.build(variables)
+            skip = kwargs.get("skip_gradients_aggregation") or not kwargs.get("experimental_aggregate_gradients", True)
+            (self.apply_reduced if skip else self.apply_local)(*_with_gradients(grads, list(variables)))
+            return self.iterations
+
+    if KERAS_3:
+
+        def scale_loss(self, loss: Any) -> Any:
+            return self.inner_optimizer.scale_loss(loss)
+
+    def exclude_from_weight_decay(self, *args: Any, **kwargs: Any) -> None:
+        self.inner_optimizer.exclude_from_weight_decay(*args, **kwargs)
+
+    def finalize_variable_values(self, var_list: Any) -> None:
+        if hasattr(self.inner_optimizer, "finalize_variable_values"):
+            self.inner_optimizer.finalize_variable_values(var_list)
+
+    @property
+    def variables(self) -> Any:
+        inner = self.inner_optimizer.variables
+        found = [*self._variables, *(inner() if callable(inner) else inner)]
+        return found if KERAS_3 else _CallableList(found)
+
+    learning_rate = lr = _of_inner("learning_rate")
+    iterations = _of_inner("iterations")
+
+    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
+        super().load_own_variables(with_added_slots(self, store))
+
+    def get_config(self) -> dict[str, Any]:
+        return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}
+
+    @classmethod
+    def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Any:
+        return cls(deserialize(config["optimizer"], custom_objects), **{k: v for k, v in config.items() if k != "optimizer"})
+
+
+class _CallableList(list[Any]):
+    def __call__(self) -> _CallableList:
+        return self
+
+
+def _with_gradients(gradients: Any, variables: Variables) -> tuple[Gradients, Variables]:
+    pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
+    if not pairs:
+        raise ValueError(f"No gradients were given for any variable. Received: {[v.name for v in variables]}.")
+    return [g for g, _ in pairs], [v for _, v in pairs]

@@ -1,0 +1,120 @@
+"""Runs a forward and a backward pass in turns."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist.pipeline.layers.keras_versions import set_step_number, step_number
+from tfdist.pipeline.passes import no_minibatches, Passes, State
+from tfdist.pipeline.prediction import predict_weights, smoothed_update
+from tfdist.pipeline.schedule import active_passes, BACKWARD, count_staleness, FORWARD, one_forward_one_backward, Slot
+from tfdist.pipeline.stages import Batch, Stages
+
+Rounds = tuple[tuple[Slot, ...], ...]
+
+
+class AsyncRunner:
+    """Several minibatches at a time, each stage updating its weights after each backward pass: "spectrain", "stale" and "stash"."""
+
+    def __init__(self, stages: Stages, optimizer: Any, schedule: str) -> None:
+        self._stages, self._optimizer = stages, optimizer
+        self._is_stash = schedule == "stash"
+        self._staleness = count_staleness(one_forward_one_backward, len(stages))
+        self._update: Callable[[Any], Any] | None = smoothed_update(optimizer) if schedule == "spectrain" else None
+        self._compiled: dict[Rounds, Callable[[State, list[Any], Any, Any], State]] = {}
+        self.begin()
+
+    def begin(self) -> None:
+        """Empties the stages; what a `fit` that was interrupted has left in them is dropped."""
+        self._number = 0
+        self._state = no_minibatches(len(self._stages))
+
+    def train(self, batches: Sequence[Batch]) -> None:
+        """Rounds with new minibatches."""
+        for batch in batches:
+            self._stages.check_rows(batch)
+        self._advance(list(batches), None)
+
+    def finish(self) -> None:
+        """Rounds without a new minibatch, until all have ended."""
+        if self.minibatches_under_way:
+            self._advance([None] * (len(self._stages) - 1), self._number - 1)
+        self.begin()
+
+    @property
+    def minibatches_under_way(self) -> int:
+        """How many have not ended."""
+        return min(self._number, len(self._stages) - 1)
+
+    @property
+    def waiting_weight_bytes(self) -> int:
+        """The size of the weights that are kept for backward passes."""
+        kept = {id(w): w for entries in self._state["kept"] for entry in entries for w in entry["weights"]}
+        return sum(int(weight.dtype.size * tf.size(weight)) for weight in kept.values())
+
+    def _advance(self, batches: list[Batch | None], last: int | None) -> None:
+        if self._number == 0:
+            self._base = step_number(self._optimizer)
+        rounds = range(self._number, self._number + len(batches))
+        passes = tuple(active_passes(len(self._stages), number, last) for number in rounds)
+        if self._stages.line is not None:
+            first_own = [each.direction for active in passes for each in active if each.stage == self._stages.own.start]
+            self._stages.line.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
+        first = self._base + tf.constant(self._number, tf.int64)
+        self._state = self._step(passes)(self._state, batches, self._base, first)
+        self._number += len(batches)
+
+    # In a graph ------------------------------------------------------------------------------------------------------------
+
+    def _step(self, passes: Rounds) -> Callable[[State, list[Any], Any, Any], State]:
+        """A compiled function of rounds; there is one for those that fill the stages, one for all later ones, and so on."""
+        if passes not in self._compiled:
+            # TensorFlow warns of functions of one code that it traces often; it takes each partial function for another.
+            step = functools.partial(self._run, passes)
+            self._compiled[passes] = tf.function(step, reduce_retracing=True, autograph=False)
+        return self._compiled[passes]
+
+    def _run(self, passes: Rounds, state: State, batches: list[Any], base: Any, first: Any) -> Any:
+        return self._stages.run(lambda: self._rounds(passes, state, batches, base, first))
+
+    def _rounds(self, passes: Rounds, state: State, batches: list[Any], base: Any, first: Any) -> State:
+        """Several rounds: a stage begins the next one while others are still in this one."""
+        state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
+        running, own = Passes(self._stages, state), self._stages.own
+        for number, ((batch, share), active) in enumerate(zip(self._stages.divide(batches), passes, strict=True)):
+            if batch is not None:
+                running.enter(batch, share)
+            for each in active:
+                if each.stage in own:
+                    # An optimizer may go by how often it has updated what it predicts.
+                    self._pass(running, each, tf.maximum(first + number - self._updated_after(each), base))
+        last = len(self._stages) - 1
+        if last not in own and any(each.stage == last and each.direction == FORWARD for active in passes for each in active):
+            self._stages.count_nothing()
+        self._stages.share_statistics()
+        return state
+
+    def _updated_after(self, each: Slot) -> int:
+        """How many rounds older than this one the first minibatch is that has not yet updated the stage."""
+        update_clock = 2 * len(self._stages) - 1 - each.stage  # of minibatch 0
+        return (update_clock - each.clock % 2) // 2
+
+    def _pass(self, running: Passes, each: Slot, updates: Any) -> None:
+        k = each.stage
+        if each.direction == FORWARD:
+            weights = self._weights(k, self._staleness.forward[k], updates)
+            running.forward(k, weights, weights if self._is_stash else ())
+            return
+        gradients = running.backward(k, () if self._is_stash else self._weights(k, self._staleness.backward[k], updates))
+        with self._stages.device(k):
+            self._stages.apply(gradients, self._stages.variables[k], updates)
+
+    def _weights(self, k: int, steps: int, updates: Any) -> list[Any]:
+        weights = self._stages.read(k)
+        if self._update is None:
+            return weights
+        set_step_number(self._optimizer, updates)
+        with self._stages.device(k):
+            return predict_weights(weights, [self._update(variable) for variable in self._stages.variables[k]], steps)

@@ -1,0 +1,1 @@
+"""Reading and copying the layers of a Keras model."""

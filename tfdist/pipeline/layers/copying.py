@@ -1,0 +1,193 @@
+"""A copy of a model on other devices.
+
+Keras makes a layer's copy from its config, which holds the arguments of the constructor at best. Later changes are transferred
+here: frozen sublayers and weights, LoRA, quantization, changed attributes, vocabularies, the state of seed generators.
+A layer whose copy still differs is refused.
+"""
+
+import functools
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import TypeAlias
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.layers import finalize_layers
+from tfdist._compat.variables import copies, first_copy, unwrap, variable_path
+from tfdist.pipeline.layers.attributes import attributes_of, can_be_shared, state_in
+from tfdist.pipeline.layers.graph import layer_calls
+
+Layer: TypeAlias = keras.layers.Layer
+Placement = Callable[[str], AbstractContextManager[object]]
+
+
+def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
+    """The same model with layers of its own, whose variables are made on devices, given by the layer's name.
+
+    Raises:
+        ValueError: If layers share weights, or one cannot be copied faithfully.
+    """
+    _check_sharing(model)
+
+    def from_config(layer: Layer) -> Layer:
+        device = devices.get(layer.name)
+        if device is None or not isinstance(layer, keras.layers.Layer):
+            return layer.__class__.from_config(layer.get_config())
+        with placing_on(device):
+            made = layer.__class__.from_config(layer.get_config())
+        build = made.build
+
+        @functools.wraps(build)  # Keras 3 looks at its arguments
+        def build_there(*args: object, **kwargs: object) -> object:
+            with placing_on(device):
+                return build(*args, **kwargs)
+
+        object.__setattr__(made, "build", build_there)
+        return made
+
+    copied = keras.models.clone_model(model, clone_function=from_config)
+    _match_losses(model, copied)
+    for layer, copy in _top_level_pairs(model, copied):
+        with placing_on(devices[layer.name]):
+            _transfer(layer, copy)
+    if not model.trainable:  # nothing of it is trained, whatever its layers say
+        copied.trainable = False
+    copy_weights(model, copied)
+    return copied
+
+
+def copy_weights(source: keras.Model, target: keras.Model) -> None:
+    """Gives a model's weights to its copy, or back. Not by `set_weights`: in Keras 2 their order depends on what is frozen."""
+    for pair in _top_level_pairs(source, target):
+        for layer, copy in _nested_pairs(*pair):
+            for variable, other in _variable_pairs(layer, copy):
+                other.assign(variable.numpy())
+    finalize_layers(target)
+
+
+def _transfer(top: Layer, top_copy: Layer) -> None:
+    """Makes a copy, and the layers in it, equal to the original in all but the values of weights."""
+    pairs = _nested_pairs(top, top_copy)
+    counterparts: dict[int, object] = {id(layer): copy for layer, copy in pairs}
+    for layer, copy in pairs:
+        _repeat_changes_of_weights(layer, copy)
+        _match_losses(layer, copy)
+        for variable, other in _variable_pairs(layer, copy):
+            if counterparts.setdefault(id(variable), other) is not other:
+                raise _not_copied(layer, f"shares {variable_path(variable)!r} with another layer, and its copy does not")
+            _match_variable(variable, other)
+    for layer, copy in pairs:
+        for name, value in attributes_of(layer).items():
+            _match_attribute(layer, copy, name, value, counterparts)
+
+
+def _repeat_changes_of_weights(layer: Layer, copy: Layer) -> None:
+    """Quantization and LoRA replace and add weights after `build`; the config of an enclosing layer knows of neither."""
+    mode = getattr(layer, "quantization_mode", None)
+    if mode and not copy.quantization_mode and layer.quantization_config is not None:
+        copy.quantize(mode, config=layer.quantization_config)
+    elif mode and not copy.quantization_mode:
+        copy.quantize(mode)
+    if getattr(layer, "lora_enabled", False) and not getattr(copy, "lora_enabled", False) and hasattr(copy, "enable_lora"):
+        copy.enable_lora(layer.lora_rank)  # `lora_alpha` follows with the other attributes
+
+
+def _match_losses(layer: Layer, copy: Layer) -> None:
+    """Keras 2 keeps regularizers and what `add_loss` was given as functions, which are bound to the original's weights."""
+    if KERAS_3:
+        return
+    if not layer._callable_losses:  # a regularizer that was set after `build` is in the config, but has no effect
+        copy._callable_losses.clear()
+    if len(layer._callable_losses) != len(copy._callable_losses):
+        raise _not_copied(layer, f"has {len(layer._callable_losses)} losses of weights, and its copy {len(copy._callable_losses)}")
+
+
+def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
+    if KERAS_3 and isinstance(variable, keras.Variable):
+        for name in ("trainable", "regularizer", "constraint", "overwrite_with_gradient"):
+            setattr(other, name, getattr(variable, name))
+    original = first_copy(unwrap(variable))
+    for each in copies(unwrap(other)):
+        # Keras 2's variables of mixed precision wrap TensorFlow's.
+        vars(getattr(each, "_variable", each)).update(_trainable=original.trainable, _constraint=original.constraint)
+
+
+def _match_attribute(layer: Layer, copy: Layer, name: str, value: object, counterparts: Mapping[int, object]) -> None:
+    found, state = vars(copy).get(name), state_in(value)
+    if not state and can_be_shared(value):
+        vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
+    elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
+        raise _not_copied(layer, f"has another function as {name!r} than its copy")
+    elif any(id(each) in counterparts for each in state):
+        expected = [id(counterparts[id(each)]) if id(each) in counterparts else None for each in state]
+        others = state_in(found)
+        if len(others) != len(state) or any(wanted not in (None, id(each)) for wanted, each in zip(expected, others, strict=True)):
+            raise _not_copied(layer, f"holds other layers or weights in {name!r} than its copy")
+    elif isinstance(value, tf.Variable):  # Keras 3 does not count it as a weight, so nothing trains it
+        vars(copy)[name] = value
+
+
+def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[Layer, Layer]]:
+    """By name; by position if a layer's config leaves its name out."""
+    layers, others = (
+        {call.layer.name: call.layer for call in layer_calls(each) if isinstance(call.layer, keras.layers.Layer)}
+        for each in (model, copied)
+    )
+    if layers.keys() == others.keys():
+        return [(layer, others[name]) for name, layer in layers.items()]
+    return list(zip(layers.values(), others.values(), strict=True))
+
+
+def _nested_pairs(layer: Layer, copy: Layer) -> list[tuple[Layer, Layer]]:
+    """A layer and all layers in it, each with its copy."""
+    ignored = (keras.layers.InputLayer, keras.metrics.Metric)
+    found = [[each for each in top._flatten_layers() if not isinstance(each, ignored)] for top in (layer, copy)]
+    kinds = [[type(each).__name__ for each in layers[1:]] for layers in found]
+    if kinds[0] != kinds[1]:
+        raise _not_copied(layer, f"has the sublayers {kinds[0]}, and its copy {kinds[1]}")
+    return list(zip(*found, strict=True))
+
+
+def _variable_pairs(layer: Layer, copy: Layer) -> list[tuple[tf.Variable, tf.Variable]]:
+    """The variables of a layer, without those of its sublayers, each with its copy."""
+    found = [_own_variables(each) for each in (layer, copy)]
+    kinds = [[_describe(variable) for variable in variables] for variables in found]
+    if kinds[0] != kinds[1]:
+        raise _not_copied(layer, f"has the weights {kinds[0]}, and its copy {kinds[1]}")
+    return list(zip(*found, strict=True))
+
+
+def _own_variables(layer: Layer) -> list[tf.Variable]:
+    """Sorted by the attributes that hold them, since quantization changes the order in which Keras lists them."""
+    if KERAS_3:
+        found = [*layer._trainable_variables, *layer._non_trainable_variables, *(each.state for each in layer._seed_generators)]
+    else:  # it lists lookup tables too
+        found = [each for each in (*layer._trainable_weights, *layer._non_trainable_weights) if isinstance(each, tf.Variable)]
+    names = {id(value): name for name, value in sorted(vars(layer).items())}
+    return sorted({id(each): each for each in found}.values(), key=lambda each: names.get(id(each), ""))
+
+
+def _describe(variable: tf.Variable) -> str:
+    shape = "" if variable.shape is None else tf.TensorShape(variable.shape)
+    return f"{tf.as_dtype(variable.dtype).name}{shape}{' autocast' if hasattr(variable, '_should_cast') else ''}"
+
+
+def _not_copied(layer: Layer, difference: str) -> ValueError:
+    return ValueError(
+        "A pipeline trains a copy of each layer, made from its config, and this copy would differ. Make the change in the layer's "
+        f"constructor or `build`, and return its arguments from `get_config`. Received: {layer.name!r}, which {difference}."
+    )
+
+
+def _check_sharing(model: keras.Model) -> None:
+    owners: dict[int, Layer] = {}
+    for layer in {id(call.layer): call.layer for call in layer_calls(model)}.values():
+        for variable in getattr(layer, "trainable_variables", ()):
+            owner = owners.setdefault(id(variable), layer)
+            if owner is not layer:
+                raise ValueError(
+                    "Two layers of a pipeline cannot share weights, since each is on its stage's device. Put both into one layer, "
+                    "or call one layer twice and give `balance` as a list that keeps both calls in one stage. Received: "
+                    f"{layer.name!r} with {variable_path(variable)} of {owner.name!r}."
+                )

@@ -1,1 +1,0 @@
-"""Who takes part, and what reaches them."""

@@ -1,0 +1,1 @@
+"""Optimizer state sharded over ranks (ZeRO stage 1)."""

@@ -1,0 +1,1 @@
+"""Training state: the state store, placements and checkpoint files."""

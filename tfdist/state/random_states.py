@@ -1,0 +1,22 @@
+"""The global random generators of Python and NumPy."""
+
+import random
+
+import numpy as np
+
+_PYTHON, _NUMPY = 625, 624
+_GAUSS = 1
+
+
+def random_state() -> np.ndarray:
+    """Their states as numbers, always as many; whole ones below 2^32 are exact in float64."""
+    _, python, gauss = random.getstate()
+    _, keys, place, has_gauss, cached = np.random.get_state(legacy=True)
+    return np.array([*python, np.nan if gauss is None else gauss, *keys, place, has_gauss, cached], np.float64)
+
+
+def set_random_state(state: np.ndarray) -> None:
+    python, gauss, rest = state[:_PYTHON], state[_PYTHON], state[_PYTHON + _GAUSS :]
+    random.setstate((3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss)))
+    keys, (place, has_gauss, cached) = rest[:_NUMPY], rest[_NUMPY:]
+    np.random.set_state(("MT19937", keys.astype(np.uint32), int(place), int(has_gauss), float(cached)))

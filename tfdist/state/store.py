@@ -1,0 +1,152 @@
+"""The state store: everything that training continues from. Checkpoints, rollback, retrying a step and joining all use it."""
+
+from __future__ import annotations
+
+import pickle
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol, TypeAlias
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.layers import finalize_layers
+from tfdist._compat.variables import all_copies, copies, total_of
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import RankMismatchError
+from tfdist.state.placement import placement_of, REPLICATED
+from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.training_state import load_variables, save_variables
+
+StateDict: TypeAlias = dict[str, np.ndarray]
+"""Arrays by the keys that a checkpoint stores them under, the same on all ranks."""
+Snapshot: TypeAlias = list[tuple[tf.Variable, tf.Tensor]]
+"""Each device's copy of some variables, with its value."""
+
+
+class Stateful(Protocol):
+    """A feature with state besides the variables of the model and its optimizers. All ranks call its methods together.
+
+    Attributes:
+        has_local_state: Whether it lets each rank have weights and optimizer state of its own.
+    """
+
+    has_local_state: bool
+
+    def state_dict(self, model: keras.Model) -> StateDict:
+        """Its state, under keys that no other provider uses and that never change."""
+
+    def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
+        """Continues from the state of all providers, which any number of ranks may have saved, with or without this feature."""
+
+
+class StateStore:
+    """Knows every variable that was created in a strategy's scope, and the features that have state of their own.
+
+    ```
+    state_dict, load_state_dict     checkpoints     gathered by each variable's placement, for any number of ranks
+    snapshot, restore               retry, rollback this rank's values, without a copy
+    send, receive                   join, catch up  replicated variables, from one rank to the others
+    ```
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+        self._variables: list[weakref.ref[tf.Variable]] = []
+        self._providers: dict[str, Stateful] = {}
+
+    def register(self, key: str, provider: Stateful) -> None:
+        """Adds a feature's state to every checkpoint."""
+        self._providers[key] = provider
+
+    def track(self, variable: tf.Variable) -> None:
+        """Remembers a variable for as long as it lives."""
+        self._variables.append(weakref.ref(variable, self._variables.remove))
+
+    def state_dict(self, model: keras.Model) -> StateDict:
+        """The variables of a model and its optimizers, each provider's state, and the random generators; all ranks must call it."""
+        state = save_variables(model, self._group)
+        for key in sorted(self._providers):
+            state |= self._providers[key].state_dict(model)
+        return state | {"random": self._group.all_gather_stacked(random_state())}
+
+    def load_state_dict(self, model: keras.Model, state: StateDict) -> None:
+        """Continues from what `state_dict` returned, on any number of ranks."""
+        load_variables(model, state, self._group, keeps_local_state=any(each.has_local_state for each in self._providers.values()))
+        for key in sorted(self._providers):
+            self._providers[key].load_state_dict(model, state)
+        finalize_layers(model)
+        set_random_state(state["random"][self._group.rank % len(state["random"])])
+
+    def snapshot(self, variables: Iterable[tf.Variable] | None = None) -> Snapshot:
+        """The values of some variables, or of all; TensorFlow copies a buffer only if it is written to while it is held."""
+        variables = self._alive() if variables is None else variables
+        return [(copy, _read(copy)) for variable in variables for copy in all_copies(variable) if _is_initialized(copy)]
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """Writes those values back; a shard may have had another shape."""
+        for copy, value in snapshot:
+            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
+
+    def values_of(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
+        """What `send` needs of some variables, as they are now."""
+        return [_read(all_copies(variable)[-1]) for variable in replicated(variables)]
+
+    def send(self, variables: Sequence[tf.Variable], values: list[tf.Tensor], control: ControlPlane, root: int) -> None:
+        """Broadcasts the values that variables have, or had; ranks that need none of them call this too."""
+        control.broadcast_bytes(_describe(variables), root)
+        for value in values:
+            control.broadcast_array(value.numpy(), root)
+
+    def receive(self, variables: Sequence[tf.Variable], control: ControlPlane, root: int) -> None:
+        """Gives variables the values that `root` sends."""
+        if control.broadcast_bytes(_describe(variables), root) != _describe(variables):
+            raise RankMismatchError(
+                "A rank can take over the state of another only with the same model and optimizer.",
+                rank=control.rank,
+                variables=len(variables),
+                root=root,
+            )
+        for variable in replicated(variables):
+            assign(variable, control.broadcast_array(np.zeros(variable.shape, variable.dtype.as_numpy_dtype), root))
+
+    def redistribute_metrics(self) -> None:
+        """Divides each metric's total among the replicas again: a lost rank has taken its part along."""
+        for variable in self._alive():
+            total = total_of(variable)
+            if total is not None:
+                variable.distribute_total(total.read_value())
+
+    def _alive(self) -> list[tf.Variable]:
+        return [variable for variable in (each() for each in self._variables) if variable is not None]
+
+
+def assign(variable: tf.Variable, value: tf.Tensor | np.ndarray) -> None:
+    """Gives all copies of a variable a value; those of a metric on all ranks sum up to it."""
+    if total_of(variable) is not None:
+        variable.distribute_total(value)
+        return
+    for copy in copies(variable):
+        copy.assign(value)
+
+
+def replicated(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
+    """Those that are the same on all ranks, and can be sent."""
+    return [variable for variable in variables if variable.dtype != tf.string and placement_of(variable) is REPLICATED]
+
+
+def _read(copy: tf.Variable) -> tf.Tensor:
+    return tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype)
+
+
+def _describe(variables: Sequence[tf.Variable]) -> bytes:
+    return pickle.dumps([(tuple(variable.shape), variable.dtype.name) for variable in replicated(variables)])
+
+
+def _is_initialized(copy: tf.Variable) -> bool:
+    """Asked once: for hundreds of variables the answers would take longer than the values."""
+    if not hasattr(copy, "tfdist_initialized") and copy.is_initialized():
+        copy.tfdist_initialized = True
+    return hasattr(copy, "tfdist_initialized")

@@ -1,0 +1,1 @@
+"""The training step; start with `runner.py`."""

@@ -1,0 +1,1 @@
+"""Connects a custom step to the analysis of `tfdist.dataflow`."""

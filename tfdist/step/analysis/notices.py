@@ -1,0 +1,36 @@
+"""What the user is told, once, of how a step was understood."""
+
+import logging
+import weakref
+
+from tfdist.cluster.notice import notice
+from tfdist.dataflow.dependence import OVERRIDE
+
+_log = logging.getLogger(__name__)
+
+
+class Notices:
+    """Logs each line once for each model, though steps are traced for each replica, and run eagerly again and again."""
+
+    def __init__(self) -> None:
+        self._said: weakref.WeakKeyDictionary[object, set[str]] = weakref.WeakKeyDictionary()
+
+    def warn(self, model: object | None, reason: str) -> None:
+        if self._is_new(model, reason):
+            _log.warning(
+                "The step of %s may differ from that of one process: %s. To say yourself whether the replicas' gradients are "
+                "averaged or summed, and end this warning, %s.",
+                "a custom training loop" if model is None else type(model).__name__,
+                reason,
+                OVERRIDE,
+            )
+
+    def log_loss(self, model: object, decision: str) -> None:
+        if self._is_new(model, decision):
+            notice(_log, "A loss of %s is %s; its gradients are scaled to those of one process.", type(model).__name__, decision)
+
+    def _is_new(self, model: object | None, line: str) -> bool:
+        said = self._said.setdefault(self if model is None else model, set())
+        is_new = line not in said
+        said.add(line)
+        return is_new

@@ -1,0 +1,91 @@
+"""Notes what the user's Python code takes out of a step's tensors, where the analysis cannot follow it."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+
+import tensorflow as tf
+from tensorflow.python.distribute import values_util
+from tensorflow.python.framework import ops
+from tensorflow.python.ops import array_ops
+
+from tfdist._compat.user_code import is_library_module
+from tfdist.dataflow.corrector import current_corrector
+from tfdist.dataflow.replica_count import as_tensor
+from tfdist.step.step import Step
+
+_READS = ("shape", "numpy", "__len__", "__float__", "__int__")
+
+
+@contextlib.contextmanager
+def _patched(owner: object, name: str, value: object) -> Iterator[None]:
+    original = vars(owner)[name]
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
+def _is_called_by_user() -> bool:
+    """Whether the caller's caller is the user's code, possibly through `keras.ops.shape` or its like."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_code.co_name in ("shape", "int_shape", "size", "ndim") and tf.executing_eagerly():
+        frame = frame.f_back
+    return not is_library_module(frame.f_globals.get("__name__", ""))
+
+
+def noting_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[None]:
+    """In a graph whose batch size is hidden: notes `x.shape[0]`."""
+    original = tf.TensorShape.__getitem__
+
+    def length(shape: tf.TensorShape, key: int | slice) -> object:
+        found = original(shape, key)
+        if found is None and key == 0 and _is_called_by_user():
+            step.has_read_sizes = True
+        return found
+
+    return _patched(tf.TensorShape, "__getitem__", length)
+
+
+@contextlib.contextmanager
+def noting_eager_reads(step: Step) -> Iterator[None]:
+    """Notes shapes and values that are read, and branches that are chosen by the local batch."""
+    cls, size = ops._EagerTensorBase, array_ops.size_internal
+    truth = cls.__bool__
+
+    def noting(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:
+        def wrapper(tensor: tf.Tensor) -> object:
+            step.has_read_sizes |= _is_called_by_user()
+            return read(tensor)
+
+        return wrapper
+
+    def branching(tensor: tf.Tensor) -> bool:
+        if (current := current_corrector()) is not None and _is_called_by_user() and not current.peek(tensor).is_invariant:
+            step.branched.add(values_util.get_current_replica_id_as_int())
+            current.replica.warn("Python chooses a path by the replica's samples, after which nothing is all-reduced")
+        return truth(tensor)
+
+    # Eagerly, `tf.size` makes a constant of a shape in Python, where it could not be followed.
+    def size_by_op(value: object, name: str | None = None, optimize: bool = True, out_type: tf.DType = tf.int32) -> tf.Tensor:
+        is_eager = isinstance(value, cls) and tf.executing_eagerly()
+        return tf.raw_ops.Size(input=value, out_type=out_type) if is_eager else size(value, name, optimize, out_type)
+
+    # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of replicas is not recognized.
+    def converting(multiply: Callable[[tf.Tensor, object], tf.Tensor]) -> Callable[[tf.Tensor, object], tf.Tensor]:
+        return lambda tensor, other: multiply(tensor, as_tensor(other, tensor.dtype))
+
+    with contextlib.ExitStack() as patches:
+        for name in ("__mul__", "__rmul__"):
+            patches.enter_context(_patched(tf.Tensor, name, converting(vars(tf.Tensor)[name])))
+        for name in _READS:
+            read = vars(cls)[name]
+            patches.enter_context(
+                _patched(cls, name, property(noting(read.__get__)) if isinstance(read, property) else noting(read))
+            )
+        patches.enter_context(_patched(cls, "__bool__", branching))
+        patches.enter_context(_patched(array_ops, "size_internal", size_by_op))
+        yield

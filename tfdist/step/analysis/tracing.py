@@ -1,0 +1,133 @@
+"""Runs a step that has the user's code under the analysis of `tfdist.dataflow`."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils
+
+from tfdist._compat.user_code import has_unbuilt_layers
+from tfdist.comm.executor import graph_notes
+from tfdist.dataflow.conversions import Replica
+from tfdist.dataflow.corrector import Corrector, using
+from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.operations import calling_back, for_any_batch_size, label
+from tfdist.errors import UnsupportedStepError
+from tfdist.step.analysis.python_reads import noting_batch_size_reads, noting_eager_reads
+from tfdist.step.step import Step
+
+_log = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
+Batch = tuple[object, ...]
+"""The arguments of `Strategy.run`."""
+
+
+def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
+    """Calls `run`, which runs the replicas on a batch.
+
+    In a graph, the batch size is hidden from Python if the step allows it. `x.shape[0]` would be a constant like any other, and a
+    sum divided by it could not be told from a sum divided by the global batch size. TensorFlow inlines the function that hides it,
+    and knows the shapes again when it optimizes the graph.
+    """
+    step.is_analyzed = True
+    if tf.executing_eagerly():
+        step.has_static_sizes = True
+        with calling_back(), noting_eager_reads(step):
+            return run(batch)
+    first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
+    is_static = any(isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None for each in first)
+    try:
+        # A layer keeps the shape that it is built for, so that must be the real one.
+        if not (is_static and has_unbuilt_layers(step.model)):
+            return _with_hidden_batch_size(step, run, batch, num_local)
+    except UnsupportedStepError:
+        raise
+    except Exception:  # if the cause is another, the second attempt raises it again
+        _log.debug("The step needs a static batch size.", exc_info=True)
+    step.restart()
+    step.has_static_sizes = step.has_read_sizes = True
+    return run(batch)
+
+
+def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
+    local = tuple(distribute_utils.select_replica(replica, batch) for replica in range(num_local))
+    flat = tf.nest.flatten(local)
+    places = [place for place, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank]
+    notes = graph_notes()
+    before = dict(notes)
+
+    def reset_notes() -> None:
+        notes.clear()
+        notes.update(before)
+
+    def analyzed_step(*tensors: tf.Tensor) -> tuple[_Result, tf.Tensor | None]:
+        step.restart()  # a function that creates variables is traced twice
+        reset_notes()
+        given = dict(zip(places, tensors, strict=True))
+        hidden = tf.nest.pack_sequence_as(local, [given.get(place, each) for place, each in enumerate(flat)])
+        with noting_batch_size_reads(step):
+            result = run(distribute_utils.regroup(hidden))
+        if step.has_read_sizes:
+            raise LookupError  # it got None, and may have gone another way than in one process
+        return result, notes.get("barrier")
+
+    samples = [flat[place] for place in places]
+    try:
+        result, barrier = for_any_batch_size(analyzed_step, samples)(*samples)
+    except BaseException:
+        reset_notes()
+        raise
+    if barrier is not None:
+        notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
+    return result
+
+
+def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callable[..., object]:
+    """What each replica runs in place of the step's function."""
+
+    def run(*args: object, **kwargs: object) -> object:
+        for each in tf.nest.flatten((args, kwargs)):
+            _label_samples(each)
+        corrector = Corrector(replica)
+        with using(corrector), corrector.sources.recorder.recording() if tf.executing_eagerly() else contextlib.nullcontext():
+            try:
+                return _correct_outputs(corrector, step, fn(*args, **kwargs))
+            except ValueError as error:
+                # Keras puts what a loss raises into an error of its own, about shapes.
+                raise (error.__cause__ if isinstance(error.__cause__, UnsupportedStepError) else error)  # noqa: B904
+
+    return run
+
+
+def _label_samples(value: object) -> None:
+    if isinstance(value, tf.Tensor) and value.shape.rank != 0:
+        label(value, Dependence(Form.SAMPLES))
+    elif isinstance(value, tf.RaggedTensor):
+        for component in tf.nest.flatten(value, expand_composites=True):
+            label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
+    elif isinstance(value, tf.SparseTensor):
+        for component in (value.indices, value.values):
+            label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
+        label(value.dense_shape, Dependence(Form.SIZE, degrees=(1.0, *[0.0] * ((value.shape.rank or 1) - 1))))
+
+
+def _correct_outputs(corrector: Corrector, step: Step, outputs: object) -> object:
+    """Predictions become those of one process, and the logs of a custom step values whose weighted average is."""
+    if step.is_prediction:
+        return tf.nest.map_structure(lambda each: corrector.exact(each).tensor if isinstance(each, tf.Tensor) else each, outputs)
+    if step.model is None or not step.averages or not isinstance(outputs, Mapping):
+        return outputs
+    with using(None):
+        metrics = step.model.get_metrics_result().keys()
+    logs = {name: value for name, value in outputs.items() if isinstance(value, tf.Tensor)}
+    found = {name: corrector.for_average(value).tensor for name, value in logs.items() if name not in metrics}
+    # The results of the model's metrics are computed from their state over all replicas anyway; but Keras 3 has a metric "loss"
+    # also for a step that never updates it.
+    corrector.sources.reads_metrics = False
+    if "loss" in logs.keys() & metrics:
+        found["loss"] = corrector.for_average(logs["loss"]).tensor
+    return {**outputs, **found}

@@ -1,0 +1,197 @@
+"""The component interface, and the three phases of a step that a feature can supply.
+
+Each class here is also the default: plain synchronous data parallelism. A feature subclasses one of them, and knows no other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.tensors import Gradient
+from tfdist.compatibility import Features
+from tfdist.data.batch_source import BatchSource
+
+Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
+"""Gradients with their variables, as optimizers take them."""
+Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradient]]
+"""Reduces gradients over all replicas; given an owner for each, to that rank only."""
+
+
+class Component:
+    """A feature of a strategy, which is told what the Keras methods do."""
+
+    @property
+    def features(self) -> Features:
+        """What it is in the table of `tfdist.compatibility`."""
+        return {}
+
+    def on_fit_begin(self, arguments: dict[str, object]) -> None:
+        """Before the ranks communicate for a `fit`; it may change the arguments."""
+
+    def on_fit_ready(self, arguments: dict[str, object]) -> None:
+        """After they have shared their seeds."""
+
+    def on_call_begin(self, call: Call, *, trains: bool) -> None:
+        """Before a Keras method reads a dataset, and before `train_on_batch`."""
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        """After a `fit`. If an error has ended it, other ranks may not be there."""
+
+    def counters(self) -> dict[str, float]:
+        """Numbers for `TrainingReport`."""
+        return {}
+
+
+class SyncPolicy(Component):
+    """Supplies the exchange phase. By default ranks all-reduce their gradients in every step.
+
+    ```
+    begin_epoch     begin_steps   one execution of Keras   end_steps   ...   end_epoch
+    ```
+
+    Attributes:
+        has_local_steps: Whether ranks ever take steps without waiting for each other.
+        has_client_data: Whether each rank trains on data of its own, of which others may have more or less.
+    """
+
+    has_local_steps = has_client_data = False
+
+    @property
+    def pending_steps(self) -> int | None:
+        """The local steps since the ranks last synchronized; None if the next step is one of all ranks."""
+        return None
+
+    def is_local_step(self, call: Call | None) -> bool:
+        """Whether the step that is being traced is one that each rank takes alone."""
+        return False
+
+    def before_synchronous_step(self) -> None:
+        """Brings the ranks together, which a `fit` that failed may have left with different weights."""
+
+    def exchange(self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[Gradient]:
+        """What the optimizer gets in a local step, given the mean gradients of this rank's samples, and their number if known."""
+        return gradients
+
+    def record_samples(self, samples: int | tf.Tensor) -> None:
+        """Counts a local step."""
+
+    def record_written(self, variables: list[tf.Variable]) -> None:
+        """Remembers the metrics and statistics that a local step has written."""
+
+    def client_data(self, dataset: tf.data.Dataset) -> BatchSource:
+        """What this rank trains on in place of a dataset, if it `has_client_data`."""
+        raise NotImplementedError
+
+    def begin_epoch(self, model: keras.Model) -> int | None:
+        """Returns how many steps the epoch has on this rank, if others have more or fewer."""
+        return None
+
+    def begin_steps(self, model: keras.Model) -> None:
+        """Before each execution."""
+
+    def end_steps(self) -> None:
+        """After it, unless a callback ends the epoch there."""
+
+    def end_epoch(self) -> None:
+        """Before the epoch's metrics are read."""
+
+    def join(self, model: keras.Model) -> None:
+        """Creates, on a worker that joins, the variables that it will receive."""
+
+    def variables(self) -> list[tf.Variable]:
+        """Its own variables, which are the same on all ranks."""
+        return []
+
+
+class Recovery(Component):
+    """Supplies the commit phase. By default a lost rank ends the job, so whatever finishes is committed.
+
+    Attributes:
+        is_elastic: Whether ranks may leave and join.
+    """
+
+    is_elastic = False
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this process has yet to join the others."""
+        return False
+
+    @property
+    def has_just_joined(self) -> bool:
+        """Whether it has joined them, and not yet taken a step with them."""
+        return False
+
+    @property
+    def num_committed(self) -> int:
+        """How many operations all ranks have finished, where that is counted."""
+        return 0
+
+    def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
+        """Runs a collective operation that changes variables; if a rank is lost in it, undoes it and runs it again."""
+        operation()
+
+    def wrap_steps(self, model: keras.Model) -> None:
+        """Makes each of the model's step functions such an operation."""
+
+    def wrap_callbacks(
+        self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
+    ) -> list[keras.callbacks.Callback]:
+        """The callbacks of the `fit` that begins, with those by which workers join it."""
+        return callbacks
+
+    def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
+        """Compares the settings of a joining worker with those of the job."""
+
+    def is_prepared(self) -> bool:
+        """Called once for each dataset: whether the others had prepared it before this rank joined."""
+        return False
+
+    def exit_if_evicted(self) -> None:
+        """Ends this process if the others have continued without it."""
+
+
+class Updater(Component):
+    """Supplies the update phase, and publishes its result. By default every rank updates every variable.
+
+    Attributes:
+        place: This rank's index among the owners of variables.
+    """
+
+    place = 0
+
+    def owners(self, variables: Sequence[tf.Variable]) -> list[int] | None:
+        """The place of the rank that updates each variable; None if every rank updates all."""
+        return None
+
+    def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
+        """Has gradients reduced to where they are needed; None for those that only other ranks need."""
+        return reduce([gradient for gradient, _ in pairs], None)
+
+    def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
+        """What this rank updates."""
+        return pairs
+
+    def publish(self, variables: Sequence[tf.Variable]) -> None:
+        """Gives all ranks the updated variables."""
+
+    def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
+        """Adds up a number that each owner has computed from its variables."""
+        return value
+
+    def release(self, optimizer: keras.optimizers.Optimizer) -> None:
+        """Frees the optimizer state that other ranks own."""
+
+    def release_slot(self, slot: tf.Variable) -> None:
+        """The same for one variable of it."""
+
+    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> contextlib.AbstractContextManager[None]:
+        """A context in which each rank has the whole optimizer state, as to save it; all ranks must enter it."""
+        return contextlib.nullcontext()

@@ -1,0 +1,93 @@
+"""Collectives inside `tf.cond`, as of an optimizer that is applied in some steps only.
+
+Several replicas of a process are threads that must stop together at a collective, which they cannot do inside their own branches.
+A single replica needs nobody to stop for; but all ranks must take the same branch, or some would wait for ever.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import threading
+from collections.abc import Callable
+
+import tensorflow as tf
+from tensorflow.python.ops import cond_v2
+
+from tfdist.dataflow.corrector import Corrector
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.operations import label
+from tfdist.step.replicas import corrector, in_replica, step_context
+
+_thread = threading.local()
+
+
+@dataclasses.dataclass(eq=False)
+class _Condition:
+    """A `tf.cond` whose branches are being traced; `predicate` is an identity, whose input can still be replaced."""
+
+    predicate: tf.Tensor
+    corrector: Corrector | None
+    is_agreed: bool = False
+
+
+def _open() -> list[_Condition]:
+    return vars(_thread).setdefault("conditions", [])
+
+
+@functools.cache
+def patch_cond() -> None:
+    """Patches what `tf.cond` calls in a graph, so that its predicate is known while its branches are traced."""
+    original = cond_v2.cond_v2
+
+    @functools.wraps(original)
+    def cond(pred: tf.Tensor, *args: Callable[[], object], **kwargs: object) -> object:
+        if isinstance(pred, bool) or not in_replica() or step_context().group.active_world.num_local > 1:
+            return original(pred, *args, **kwargs)
+        _open().append(_Condition(tf.identity(pred), corrector()))
+        try:
+            return original(_open()[-1].predicate, *args, **kwargs)
+        finally:
+            _open().pop()
+
+    cond_v2.cond_v2 = cond
+
+
+def agree_on_branches(step_graph: tf.Graph) -> bool:
+    """Makes all ranks take the branches that are being traced alike; False if the current graph is not such a branch."""
+    graph, conditions = tf.compat.v1.get_default_graph(), _open()
+    for condition in reversed(conditions):
+        if getattr(graph, "outer_graph", None) is not condition.predicate.graph:
+            return False
+        graph = condition.predicate.graph
+    if graph is not step_graph:
+        return False
+    for depth, condition in enumerate(conditions):
+        if not condition.is_agreed:
+            condition.is_agreed, _thread.conditions = True, conditions[:depth]
+            try:
+                with condition.predicate.graph.as_default():
+                    condition.predicate.op._update_input(0, _agreed(condition.predicate.op.inputs[0], condition.corrector))
+                label(condition.predicate, Dependence())
+            finally:
+                _thread.conditions = conditions
+    return True
+
+
+def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
+    """The predicate as one process computes it; a step in which ranks still differ fails."""
+    if current is not None:
+        value = current.exact(predicate)
+        predicate = current.conversions.first(value.tensor) if value.dependence.is_random else value.tensor
+
+    def count(strategy: tf.distribute.Strategy, votes: tf.Tensor) -> tf.Tensor:
+        return strategy.extended.runner.all_reduce([[votes]])[0]
+
+    vote = tf.cast(tf.reshape(predicate, []), tf.float32)
+    votes = tf.distribute.get_replica_context().merge_call(count, args=(tf.stack([vote, 1 - vote]),))
+    message = (
+        "All ranks must take the same branch of a tf.cond that applies gradients or communicates: compute its predicate from "
+        "values that they share, such as a step counter or the result of all_reduce. Received: ranks for and against:"
+    )
+    with tf.control_dependencies([tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]):
+        return tf.identity(predicate)

@@ -1,0 +1,117 @@
+"""The step context: how much of the global batch each replica has, for the code that runs inside a step."""
+
+from __future__ import annotations
+
+import contextlib
+
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils, values_util
+
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.reducers.base import sum_copies
+from tfdist.comm.tensors import Copies, Gradient, scale
+from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.operations import label
+from tfdist.step.analysis.notices import Notices
+from tfdist.step.batch_shard import BatchShard, zero_if_empty
+from tfdist.step.step import Step
+
+
+class StepContext:
+    """Weights what replicas compute by their samples, so that its sum is what one process computes.
+
+    Attributes:
+        group: The process group.
+        step: The call of `Strategy.run` that is being traced, or runs eagerly; None outside of one.
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self.group, self._notices = group, Notices()
+        self.step: Step | None = None
+
+    @property
+    def averages(self) -> bool:
+        """Whether the gradients of this step are averaged, and not summed."""
+        return self.step is not None and self.step.averages
+
+    # In a replica ------------------------------------------------------------------------------------------------------------
+
+    @property
+    def replica(self) -> int:
+        """Which of this rank's replicas is asking."""
+        return int(values_util.get_current_replica_id_as_int())
+
+    def batch_share(self) -> tf.Tensor:
+        """This replica's share of the samples of the global batch."""
+        return self.shares()[self.replica]
+
+    def sample_count(self) -> tf.Tensor:
+        """How many samples this replica has; -1 if that is not known."""
+        counts = None if self.step is None else self.step.counts
+        return counts[self.replica] if counts else tf.constant(-1, tf.int64)
+
+    def can_communicate(self) -> bool:
+        """Whether a replica may run a collective in the graph that is being traced."""
+        return self.step is not None and self.step.reaches(("CondBranchFuncGraph",) if self._num_local == 1 else ())
+
+    def warn(self, reason: str) -> None:
+        """Warns once for each model that its step may differ from that of one process."""
+        if self.step is not None and self.group.global_world.rank == 0:
+            self._notices.warn(self.step.model, reason)
+
+    def log_loss(self, decision: str) -> None:
+        """Logs once for each model how the loss of its custom step was understood."""
+        if self.step is not None and self.step.averages and self.group.global_world.rank == 0:
+            self._notices.log_loss(self.step.model, decision)
+
+    # Across this rank's replicas ---------------------------------------------------------------------------------------------
+
+    @property
+    def _num_local(self) -> int:
+        return self.group.active_world.num_local
+
+    def shares(self) -> list[tf.Tensor]:
+        """Each local replica's share of the samples."""
+        if self.step is not None and self.step.shards:
+            return [shard.share for shard in self.step.shards]
+        share = tf.constant(1 / self.group.world.num_replicas)
+        label(share, Dependence(degree=1))
+        return [share] * self._num_local
+
+    def gradient_weights(self) -> list[tf.Tensor] | list[float]:
+        """What each local replica's gradient is multiplied by before the sum."""
+        return self.shares() if self.averages else [1.0] * self._num_local
+
+    def copies(self, value: object) -> Copies:
+        """What each local replica has of a value; one that is not distributed is the same on all."""
+        copies = value.values if isinstance(value, tf.distribute.DistributedValues) else (value,) * self._num_local
+        return [copy if isinstance(copy, tf.IndexedSlices) else tf.convert_to_tensor(copy) for copy in copies]
+
+    def weighted(self, value: object, *, is_gradient: bool = True) -> Copies:
+        """The same, ready to be summed: zero for a replica without samples, and times its share where gradients are averaged."""
+        copies, step = self.copies(value), self.step
+        if step is None or step.is_accumulated:
+            return copies
+        if step.averages and is_gradient:
+            return [scale(copy, share) for copy, share in zip(copies, self.shares(), strict=False)]
+        if step.shards is not None:
+            return [zero_if_empty(copy, shard) for copy, shard in zip(copies, step.shards, strict=False)]
+        return copies
+
+    def for_accumulation(self, gradients: list[Gradient]) -> list[Gradient]:
+        """Weighted gradients, still one for each replica, to be added up over steps."""
+        return gradients if self.step is None else [distribute_utils.regroup(tuple(self.weighted(each))) for each in gradients]
+
+    def accumulated(self) -> contextlib.AbstractContextManager[None]:
+        """In here gradients are those of `for_accumulation`, added up: the current batch does not weight them again."""
+        return contextlib.nullcontext() if self.step is None else self.step.having(is_accumulated=True)
+
+    def sum_on_devices(self, gradients: list[Gradient]) -> list[tf.Tensor]:
+        """The dense sum of each weighted gradient over this rank's replicas."""
+        return sum_copies([[tf.convert_to_tensor(copy) for copy in self.weighted(each)] for each in gradients])
+
+    def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
+        """In here this rank's only replica has this share of the batch; for a step that shards the batch itself."""
+        if self.step is None:
+            return contextlib.nullcontext()
+        return self.step.having(shards=[BatchShard.of_share(self.group.world.num_replicas, share)])

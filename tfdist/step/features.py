@@ -1,0 +1,52 @@
+"""Which features of `tfdist.compatibility` a model and its optimizer use."""
+
+from __future__ import annotations
+
+import tensorflow as tf
+
+from tfdist._compat.calls import is_jit_compiled
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss, wants_local
+from tfdist._compat.optimizers.nested import innermost, nested
+from tfdist.compatibility import Feature, Features
+from tfdist.step.runner import runner_of
+
+
+def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features:
+    """Those of an optimizer and of the ones inside it."""
+    if optimizer is None:
+        return {}
+    all_nested = list(nested(optimizer))
+    in_use = {
+        Feature.ACCUMULATION: accumulates(optimizer),
+        Feature.DGC: any(wants_local(each) and not accumulates(each) for each in all_nested),
+        Feature.EMA: any(getattr(each, "use_ema", False) for each in all_nested),
+        Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
+        Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),
+        Feature.LOSS_SCALING: scales_loss(optimizer),
+    }
+    return {feature: type(optimizer).__name__ for feature, is_used in in_use.items() if is_used}
+
+
+def callback_features(callbacks: object) -> Features:
+    """Those of what `fit` was given as callbacks."""
+    for callback in tf.nest.flatten(getattr(callbacks, "callbacks", callbacks)):
+        if getattr(callback, "needs_all_ranks", False) or isinstance(callback, keras.callbacks.TerminateOnNaN):
+            return {Feature.PER_STEP_CALLBACK: type(callback).__name__}
+    return {}
+
+
+def pipeline_features(model: keras.Model) -> Features:
+    """Those of a `PipelineModel`; none for any other."""
+    return model.tfdist_features() if hasattr(model, "tfdist_features") else {}
+
+
+def model_features(model: keras.Model) -> Features:
+    """Those of a model and its strategy, without the optimizer's."""
+    steps = 1 if getattr(model, "steps_per_execution", None) is None else int(model.steps_per_execution)
+    return {
+        Feature.KERAS_2: not KERAS_3,
+        Feature.STEPS_PER_EXECUTION: steps != 1 and steps,
+        Feature.XLA: is_jit_compiled(model),
+        **runner_of(model.distribute_strategy).features,
+    }

@@ -1,0 +1,88 @@
+"""What comes out of a step: what replicas return, and what they write for themselves."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+import tensorflow as tf
+
+from tfdist._compat.variables import unwrap
+from tfdist.comm.tensors import Copies, Gradient, scale
+from tfdist.step.context import StepContext
+from tfdist.step.step import Step
+
+AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
+_SUM = tf.VariableAggregation.SUM
+
+
+def mean_outputs(outputs: Any, context: StepContext, all_reduce: AllReduce) -> dict[str, Any]:
+    """The means over the batch of the losses that each replica returned for its rows, by name; called in a custom step.
+
+    Keras 2 would add them up, and Keras 3 would count each replica alike.
+    """
+    if not isinstance(outputs, Mapping):
+        return {}
+    alike = context.group.active_world.num_local  # what is no value of replicas is the same on all
+    plain = {name: value for name, value in outputs.items() if not isinstance(value, Mapping)}
+    copies = {name: list(map(_number, getattr(value, "values", [value] * alike))) for name, value in plain.items()}
+    scalars = {name: each for name, each in copies.items() if all(tf.is_tensor(v) and v.shape.rank == 0 for v in each)}
+    numbers = {name: each for name, each in scalars.items() if each[0].dtype.is_floating or each[0].dtype.is_integer}
+    if not numbers:
+        return {}
+    # Where gradients are summed, the replicas' losses add up to that of the batch.
+    summed = set() if context.averages else set(map(id, context.step.losses if context.step else ()))
+
+    def part(copy: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
+        return copy if id(copy) in summed else scale(copy if copy.dtype.is_floating else tf.cast(copy, tf.float32), share)
+
+    parts = [[part(*pair) for pair in zip(each, context.shares(), strict=True)] for each in numbers.values()]
+    totals = zip(numbers.items(), all_reduce(parts), strict=True)
+    return {name: total if each[0].dtype.is_floating else tf.cast(tf.round(total), each[0].dtype) for (name, each), total in totals}
+
+
+def _number(value: Any) -> Any:
+    """Keras 3 takes the loss of a batch that is known to have no rows for a vector; and its variables are no tensors."""
+    value = tf.convert_to_tensor(unwrap(value)) if isinstance(getattr(value, "dtype", None), str) else value
+    return tf.zeros([], value.dtype) if tf.is_tensor(value) and value.shape.num_elements() == 0 else value
+
+
+def pending_metrics(step: Step, context: StepContext) -> tuple[list[tf.Variable], list[Copies]]:
+    """The variables of metrics that replicas have updated so far and that may be reduced now, with this rank's values."""
+    if context.group.is_isolated or step.graph is not tf.compat.v1.get_default_graph():  # a branch may not be taken
+        return [], []
+    variables = [variable for variable in step.written.values() if variable.aggregation == _SUM]
+    return variables, [[_sum_copies(variable, context)] for variable in variables]
+
+
+def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
+    """Takes their sums over all ranks, so that `publish_variables` need not reduce them."""
+    for variable, total in zip(variables, totals, strict=True):
+        variable.tfdist_total.assign(total)
+        del step.written[id(variable)]
+
+
+def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -> None:
+    """Makes one value of what each replica wrote into its own copy of a variable: metrics are summed, statistics averaged."""
+    # What an optimizer updates too was changed for a moment only, as by sharpness-aware minimization.
+    step.written |= {key: variable for key, variable in step.by_hand.items() if key not in step.reduced}
+    written = [v for v in step.written.values() if context.group.active_world.has_peers or v.aggregation != _SUM]
+    if not written:
+        return
+    sums = [[_sum_copies(variable, context)] for variable in written]
+    for variable, value in zip(written, all_reduce(sums), strict=True):
+        if variable.aggregation == _SUM:
+            variable.tfdist_total.assign(value)
+            continue
+        for copy in variable.values:
+            with tf.device(copy.device):
+                copy.assign(value)
+
+
+def _sum_copies(variable: Any, context: StepContext) -> Any:
+    copies = [copy.read_value() for copy in variable.values]
+    if variable.aggregation != _SUM:
+        weights = context.shares()
+        if context.group.is_isolated:  # all of this rank may be without rows
+            weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
+        # A replica without rows has nothing to say, and may say NaN.
+        copies = [tf.math.multiply_no_nan(c, tf.cast(w, c.dtype)) for c, w in zip(copies, weights, strict=True)]
+    return tf.add_n(copies)

@@ -1,0 +1,262 @@
+"""The owner of the training step: compute, exchange, commit, update, publish."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple, TypeAlias, TypeVar
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils
+
+from tfdist._compat.calls import current_call, names_replicas, passes_whole_batch
+from tfdist._compat.keras_version import keras
+from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
+from tfdist.comm.reducers.packing import join, split
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies, Gradient
+from tfdist.compatibility import Features
+from tfdist.data.batches import count_samples, take_shard
+from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.tracker import InputTracker
+from tfdist.state.compression_state import CompressionState
+from tfdist.state.initial_values import InitialValues
+from tfdist.state.store import StateStore
+from tfdist.step.analysis.replica import StepReplica
+from tfdist.step.analysis.replica_count_reads import Readings
+from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
+from tfdist.step.batch_shard import BatchShard
+from tfdist.step.components import Component, Pairs, Recovery, SyncPolicy, Updater
+from tfdist.step.context import StepContext
+from tfdist.step.noise_scale import NoiseScaleMeter
+from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
+from tfdist.step.shapes import set_gradient_shapes
+from tfdist.step.step import Step
+
+_Result = TypeVar("_Result")
+Keywords: TypeAlias = dict[str, object] | None
+Replicas: TypeAlias = Callable[[Callable[..., object], Batch, Keywords], object]
+"""Calls a function on each of this rank's replicas."""
+
+
+class StepOptions(NamedTuple):
+    """The arguments of the strategy that change how a step is run."""
+
+    loss_reduction: Literal["auto", "mean", "sum"] = "auto"
+    checks_input: bool = True
+    is_pipeline: bool = False
+
+
+class StepRunner:
+    """Runs each step, and starts every reduction of gradients.
+
+    ```
+    phase      method       supplied by
+    compute    `run`        the model's step, on each replica's shard of the batch
+    exchange   `exchange`   `sync`       called from the optimizer, so a custom step may enter it several times
+    update     `update`     `updater`    the optimizer's own step, on what this rank owns
+    publish    `run`        `updater`    new weights; then metrics and statistics
+    commit     `commit`     `recovery`   around the whole step: it updates first and is undone if a rank was lost,
+                                         which saves a round trip
+    ```
+
+    Attributes:
+        group: The process group.
+        context: The step that runs, and each replica's share of its batch.
+        inputs: The dataset that is read.
+        state: The state store.
+        noise_scale_meter: Measures reduced gradients while it is set.
+    """
+
+    def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
+        self.group, self.options = group, options or StepOptions()
+        self.context, self.inputs, self.state = StepContext(group), InputTracker(group), StateStore(group)
+        self.initial_values, self.replica_count_reads = InitialValues(group), Readings()
+        self.compression_state = CompressionState(group)
+        self.state.register("compression", self.compression_state)
+        self.recovery, self.sync, self.updater = Recovery(), SyncPolicy(), Updater()
+        self.noise_scale_meter: NoiseScaleMeter | None = None
+
+    @property
+    def components(self) -> Sequence[Component]:
+        """In the order in which they are told of a Keras method."""
+        return self.recovery, self.sync, self.updater
+
+    @property
+    def features(self) -> Features:
+        """What the components are in the table of `tfdist.compatibility`."""
+        return {feature: value for component in self.components for feature, value in component.features.items()}
+
+    def run(
+        self, fn: Callable[..., object], batch: Batch, kwargs: Keywords, replicas: Replicas
+    ) -> tuple[object, dict[str, tf.Tensor]]:
+        """Traces or runs one step; returns what the replicas return, and the global means of the numbers among that."""
+        call, group = current_call(), self.group
+        model = None if call is None or self.options.is_pipeline else call.model  # a pipeline's step is ours
+        # A custom `train_step` is written for one process, where a loss is the mean over its samples.
+        is_custom = model is not None and has_custom_step(model)
+        step = self.context.step = Step(fn, averages=is_custom and self.options.loss_reduction != "sum")
+        group.has_constants |= group.active_world.is_elastic and names_replicas(call)
+
+        def phases(function: Callable[..., object], shards: Batch) -> tuple[object, dict[str, tf.Tensor]]:
+            self._count_samples(step, batch, kwargs)  # the step's barrier
+            outputs = replicas(function, shards, kwargs)  # compute; the optimizer calls `exchange` and `update`
+            publish_variables(step, self.context, self.all_reduce)
+            return outputs, mean_outputs(outputs, self.context, self.all_reduce) if is_custom and not step.is_prediction else {}
+
+        try:
+            self.initial_values.broadcast_new()
+            group.is_isolated = self.sync.is_local_step(call)
+            if not group.is_isolated:
+                self.sync.before_synchronous_step()
+            batch = self._shard(batch)
+            if self.analyzes(model):
+                replica = StepReplica(self.context, step, self.inputs, self.replica_count_reads, self.all_reduce)
+                analyzed = functools.partial(phases, corrected(fn, step, replica))
+                results = run_analyzed(step, analyzed, tuple(batch), group.active_world.num_local)
+            else:
+                results = phases(fn, batch)
+            if group.is_isolated:
+                self.sync.record_written(list(step.written.values()))
+            group.is_isolated = False
+            self.initial_values.broadcast_new()
+        finally:
+            self.context.step, group.is_isolated = None, False
+        return results
+
+    def analyzes(self, model: keras.Model | None) -> bool:
+        """Whether the steps of a model run under `tfdist.dataflow`."""
+        is_open = model is not None and not self.options.is_pipeline
+        return is_open and self.options.loss_reduction == "auto" and has_user_code(model)
+
+    def _shard(self, batch: Batch) -> Batch:
+        """Gives each replica its shard, where the input has not: Keras hands over some batches whole."""
+        call = current_call()
+        is_client = self.group.is_isolated and self.sync.has_client_data
+        if not (passes_whole_batch(call) or (batch and (is_client or self.inputs.reads_global_batches(call)))):
+            return batch
+        batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
+        if not is_client and self.options.checks_input:
+            self.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+        shards, num_replicas = self.group.local_shards()
+        return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
+
+    def _count_samples(self, step: Step, batch: Batch, kwargs: Keywords) -> None:
+        """Learns each local replica's share of the global batch."""
+        world = self.group.active_world
+        counts = [count_samples(distribute_utils.select_replica(i, (batch, kwargs))) for i in range(world.num_local)]
+        is_known = None not in counts
+        total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
+        if world.has_peers:
+            total = self.group.step_barrier(step.describe, total)
+        if self.group.is_isolated:
+            self.sync.record_samples(total if is_known else 1)
+        step.samples, step.counts = (total, counts) if is_known else (None, None)
+        if is_known and (world.has_peers or not _are_equal_constants(counts)):
+            step.shards = [BatchShard.make(world.num_replicas, count, total) for count in counts]
+
+    # Exchange ----------------------------------------------------------------------------------------------------------------
+
+    def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
+        """Reduces the replicas' gradients to those of the global batch; called across replicas.
+
+        Args:
+            pairs: The gradients of each variable.
+            to_owners: Whether each is needed only where `updater` updates its variable; other ranks may then get None.
+        """
+        set_gradient_shapes(pairs)
+        if to_owners:
+            return self.updater.reduce(pairs, self._reduce)
+        step, variables = self.context.step, [variable for _, variable in pairs]
+        if step is None:
+            return self._reduce([gradient for gradient, _ in pairs])
+        step.first_reduced, step.reduced = variables[0], step.reduced | set(map(id, variables))
+        totals = self._reduce_with_metrics(step, [gradient for gradient, _ in pairs])
+        if not self.group.is_isolated:
+            return totals
+        return self.sync.exchange(totals, variables, None if step.is_accumulated else step.samples)
+
+    def _reduce_with_metrics(self, step: Step, gradients: list[Gradient]) -> list[Gradient]:
+        """The metrics travel with the gradients of a small model, which saves a collective."""
+        variables, values = pending_metrics(step, self.context)
+        if not values or not self.group.fits_one_message([*map(self.context.copies, gradients), *values]):
+            return self._reduce(gradients)
+        totals = self._reduce(gradients, extra=values)
+        store_metrics(step, variables, totals[len(gradients) :])
+        return totals[: len(gradients)]
+
+    def _reduce(
+        self, gradients: list[Gradient], owners: Sequence[int] | None = None, extra: Sequence[Copies] = ()
+    ) -> list[Gradient]:
+        local, step, meter = [self.context.weighted(each) for each in gradients], self.context.step, self.noise_scale_meter
+        if meter is None or self.group.is_low_rank or step is None or step.samples is None or not meter.is_for(local):
+            return self.all_reduce([*local, *extra], owners, may_compress=True)
+        norms = meter.measure(local, self.context.shares())
+        if self.group.compresses:  # compression would distort the norms
+            totals, (sums,) = self.all_reduce([*local, *extra], may_compress=True), self.all_reduce([norms])
+        else:
+            *totals, sums = self.all_reduce([*local, *extra, norms], may_compress=True)
+        meter.learn(totals[: len(local)], sums, step.samples)
+        return totals
+
+    def exchange_dense(self, gradients: Sequence[tf.Tensor], within: Subgroup | None = None) -> list[tf.Tensor]:
+        """All-reduces one tensor a rank, for DGC's dense layers, or within the ranks that hold the same pipeline stage."""
+        if within is not None:
+            return split(within.all_reduce(join(gradients), "tfdist.stage"), gradients)
+        return self.all_reduce([[gradient] for gradient in gradients], may_compress=True)
+
+    def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
+        """All-gathers the elements that each rank has selected of its gradients."""
+        return self.group.all_gather(selected)
+
+    def exchange_deltas(self, deltas: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
+        """All-reduces what local steps have changed, after `round_barrier`; compressed if a state holds the residuals."""
+        return self.group.all_reduce([[delta] for delta in deltas], state)
+
+    def all_reduce(
+        self, values: list[Copies], owners: Sequence[int] | None = None, *, may_compress: bool = False
+    ) -> list[Gradient]:
+        """Sums values as they are, as part of the step whose barrier checks that all ranks do so; see `ProcessGroup.all_reduce`."""
+        step, state = self.context.step, None
+        if step is not None and may_compress:
+            state = step.reducer_state = self.compression_state.current(step.first_reduced).within(str(step.num_reductions))
+        if step is not None:
+            step.record_reduction([copies[0] for copies in values])
+        elif self.group.active_world.has_peers and tf.executing_eagerly():
+            self.group.barrier(lambda: f"all-reduce {len(values)} values")
+        return self.group.all_reduce(values, state, owners, merges_slices=step is None or step.merges_slices)
+
+    def rescale_residuals(self, factor: tf.Tensor) -> None:
+        """Multiplies the residuals that compression holds of the last exchange, whose loss scale has changed."""
+        if self.context.step is not None and self.context.step.reducer_state is not None:
+            self.context.step.reducer_state.rescale(factor)
+
+    # Update and commit -------------------------------------------------------------------------------------------------------
+
+    def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
+        """Has `apply` update what this rank owns, and publishes it; an optimizer that updates everything need not call this."""
+        result = apply(self.updater.select(optimizer, pairs))
+        self.updater.publish([variable for _, variable in pairs])
+        return result
+
+    def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
+        """Runs a collective operation on variables, which takes effect on all ranks that remain, or on none."""
+        self.recovery.commit(operation, variables)
+
+    def compare_weights(self, model: keras.Model) -> None:
+        """Restores equal weights, if a callback or a step has changed them on one rank."""
+        if self.group.active_world.size > 1 and not self.recovery.has_just_joined:
+            self.initial_values.compare(model, is_thorough=True)
+
+
+def runner_of(strategy: tf.distribute.Strategy) -> StepRunner:
+    """The step runner of any strategy; under one that is not ours, its reductions stay in this process."""
+    return strategy.extended.runner if is_ours(strategy) else StepRunner(group_of(strategy))
+
+
+def _are_equal_constants(counts: list[tf.Tensor]) -> bool:
+    sizes = {None if size is None else int(size) for size in map(tf.get_static_value, counts)}
+    return len(sizes) == 1 and None not in sizes

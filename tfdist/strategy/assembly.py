@@ -1,0 +1,150 @@
+"""Assembles the process group and the step runner of a strategy from its arguments."""
+
+import dataclasses
+import logging
+from typing import get_args, Literal, NamedTuple
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.versions import name_stack
+from tfdist.arguments import check_known
+from tfdist.cluster.notice import notice
+from tfdist.cluster.world import World
+from tfdist.comm.backends.backend import Backend
+from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.coordinator import Coordinator, DataReport
+from tfdist.comm.executor import Executor
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.reducers.selection import ALGORITHMS, create_owner_reducer
+from tfdist.comm.reducers.small import SmallReducer
+from tfdist.compatibility import check_compatible, Feature, Features
+from tfdist.compression import config_of, PowerSGD
+from tfdist.data.datasets.global_input import InputCheck
+from tfdist.data.diagnosis import explain_difference
+from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
+from tfdist.elastic.recovery import ElasticRecovery, min_ranks
+from tfdist.errors import InvalidArgumentError
+from tfdist.integration.tensorflow_settings import synchronize_process_settings
+from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
+from tfdist.step.runner import StepOptions, StepRunner
+from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
+from tfdist.strategy.preflight import versions
+from tfdist.strategy.reducers import create_reducers
+from tfdist.sync.base import Sync
+from tfdist.sync.policies.registry import create_sync_policy
+
+_log = logging.getLogger(__name__)
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """The arguments of `HierarchicalStrategy`, checked."""
+
+    devices: list[str] | None
+    communicator: str | tf.distribute.cluster_resolver.ClusterResolver
+    fusion_bytes: int
+    compression: str | PowerSGD
+    algorithm: str
+    pipelined: int
+    check_input: InputCheck
+    sync: Sync | None
+    elastic: bool | None
+    shard_optimizer: bool | Literal["hosts"]
+    loss_reduction: Literal["auto", "mean", "sum"]
+
+    def __post_init__(self) -> None:
+        check_known("check_input", self.check_input, get_args(InputCheck))
+        check_known("algorithm", self.algorithm, ALGORITHMS)
+        check_known("loss_reduction", self.loss_reduction, ("auto", "mean", "sum"))
+        check_known("elastic", self.elastic, (None, True, False))
+        if self.sync is not None and not isinstance(self.sync, Sync):
+            raise InvalidArgumentError("`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).", sync=self.sync)
+        if self.fusion_bytes < 0:
+            raise InvalidArgumentError("`fusion_bytes` must be 0 or more, since it is a size.", fusion_bytes=self.fusion_bytes)
+
+    def features(self, backend: Backend) -> Features:
+        """What they are in the table of `tfdist.compatibility`."""
+        return {
+            **(self.sync.features if self.sync else {}),
+            Feature.COMPRESSION: self.compression != "none" and self.compression,
+            Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
+            Feature.SHARDING: self.shard_optimizer or None,
+            Feature.ELASTIC: backend.is_elastic,
+            Feature.KERAS_2: backend.is_elastic and not KERAS_3,  # asked only then: it makes tfdist choose a Keras package
+            Feature.PIPELINE: self.pipelined or None,
+            Feature.PIPELINE_OVER_RANKS: self.pipelined > 1 and self.pipelined,
+            Feature.NATIVE_ALL_REDUCE: self.algorithm == "engine",
+            Feature.ORDERED_BACKEND: backend.in_order and backend.name,
+            Feature.HOROVOD: backend.name == "horovod",
+        }
+
+
+class Assembly(NamedTuple):
+    """The parts of a strategy."""
+
+    runner: StepRunner
+    coordinator: Coordinator
+    devices: Devices
+    settings: dict[str, object]
+    """What must be equal on all ranks."""
+
+
+def assemble(options: Options) -> Assembly:
+    """Connects the ranks, and gives the step runner the components that the options ask for."""
+    is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
+    control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic)
+    prepare_devices(backend, options.devices)
+    features = options.features(backend)
+    check_compatible(
+        {**features, Feature.BACKGROUND_SYNC: None}
+    )  # which is checked when it is known whether anything is compressed
+    if backend.is_elastic:
+        control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
+    if control.rank == 0 and name_stack(versions()) == "newer":
+        _log.warning("tfdist was tested with older versions of TensorFlow and Keras. Received: %s.", versions())
+    coordinator, settings = Coordinator(control, is_elastic=backend.is_elastic), _settings(options, backend)
+    checked = communicator._replace(control=control)
+    devices = agree_on_devices(checked, coordinator, options.devices, pipelined=bool(options.pipelined))
+    coordinator.compare("HierarchicalStrategy", {"strategy": settings})
+
+    topology, sync = devices.topology, options.sync
+    reducers = create_reducers(communicator, devices, options.algorithm, options.compression)
+    check_compatible({**features, Feature.COMPRESSION: reducers.compresses and options.compression})
+    # Federated clients are simulated in one process too.
+    if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
+        notice(_log, "One process has nobody to exchange with: sync=%s does nothing.", type(sync).__name__)
+        sync = None
+    groups = shard_groups(topology, options.shard_optimizer)
+    to_owners = create_owner_reducer(backend, topology, groups) if groups else None
+    small = SmallReducer(backend)
+    executor = Executor(backend, coordinator, options.fusion_bytes, reducers.exact, reducers.compressed, to_owners, small)
+    world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
+    step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
+    runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
+    coordinator.data = DataReport(runner.inputs.describe, explain_difference)
+
+    if groups:
+        runner.updater = OptimizerSharding(runner, groups)
+    if options.pipelined > 1:
+        runner.updater = StageRanks(runner, backend, options.pipelined)
+    if backend.is_elastic:
+        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, reducers.exact, options.algorithm)
+    if sync is not None:
+        runner.sync = policy = create_sync_policy(sync, runner, reducers.by_host, backend, compresses=reducers.compresses)
+        runner.state.register("sync", policy)
+    synchronize_process_settings(world, control, coordinator)
+    if isinstance(runner.recovery, ElasticRecovery):
+        runner.recovery.share_start()
+    return Assembly(runner, coordinator, devices, settings)
+
+
+def _settings(options: Options, backend: Backend) -> dict[str, object]:
+    sync = options.sync
+    return {
+        **{name: getattr(options, name) for name in ("algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer")},
+        "communicator": backend.name,
+        "compression": config_of(options.compression),
+        "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,
+    }

@@ -1,0 +1,116 @@
+"""Which devices are this process's, and how GPUs of several processes are connected."""
+
+import os
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.core.protobuf import tensorflow_server_pb2
+from tensorflow.python.eager import context
+
+from tfdist.cluster.devices import default_devices, find_devices, share_gpus
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.backend import Backend
+from tfdist.comm.backends.communicator import Communicator
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.comm.coordinator import Coordinator
+from tfdist.integration.tensorflow_settings import prepare_tensorflow
+from tfdist.strategy.checks import check_same_devices, check_same_kind
+
+_LEADER = "/job:worker/replica:0/task:0"
+
+
+class Devices(NamedTuple):
+    """What a job trains on."""
+
+    own: list[str]
+    """Those of this process."""
+    replicas: list[str]
+    """Those of them that have a whole model each."""
+    topology: Topology
+    gpus_are_apart: bool
+    """Whether TensorFlow has connected the GPUs of all processes."""
+
+
+def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
+    """Does what `find_own_devices` would do too late, where messages start TensorFlow.
+
+    Each process takes GPUs by its place on its host, as scripts for Horovod do, unless its launcher has given it some: then it sees
+    fewer than there are processes.
+    """
+    if backend.place_on_host is None:
+        return
+    place, processes = backend.place_on_host
+    prepare_tensorflow(processes)
+    if devices is None:
+        has_own = "CUDA_VISIBLE_DEVICES" in os.environ and len(tf.config.list_physical_devices("GPU")) < processes
+        share_gpus(*((0, 1) if has_own else (place, processes)))
+
+
+def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool) -> Devices:
+    """Finds the devices of all ranks, which must be alike; of pipelines, only the first one of a process counts as a replica."""
+    hosts = connected.control.all_gather_host_names()
+    gpus_are_apart = are_gpus_apart(connected.backend)
+    check_same_kind(coordinator.gather("look for GPUs", int(gpus_are_apart)))
+    own = find_own_devices(connected, hosts, devices, gpus_are_apart)
+    replicas = own[:1] if pipelined else own
+    topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
+    check_same_devices(topology)
+    return Devices(own, replicas, topology, gpus_are_apart)
+
+
+def find_own_devices(connected: Communicator, hosts: tuple[str, ...], devices: list[str] | None, connects: bool) -> list[str]:
+    """This process's devices: those that the user named, or its share of the GPUs that it sees as others of its host do."""
+    control, backend = connected
+    prepare_tensorflow(hosts.count(hosts[control.rank]))
+    # Whoever gives each process GPUs of its own, as Ray does, says so by this variable.
+    visible = control.all_gather_array(np.array([zlib.crc32(os.environ.get("CUDA_VISIBLE_DEVICES", "").encode())]))
+    places = list(zip(hosts, visible, strict=True))
+    sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
+    if devices is None and backend.place_on_host is None:
+        share_gpus(sharing.index(control.rank), len(sharing))
+    if connects:
+        connect_devices(control, backend.hosts)
+    return default_devices() if devices is None else find_devices(devices)
+
+
+def are_gpus_apart(backend: Backend) -> bool:
+    """Whether there are GPUs that TensorFlow should connect, since the engine would copy gradients to the host."""
+    return bool(backend.hosts) and bool(tf.config.list_physical_devices("GPU"))
+
+
+def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
+    """Lets TensorFlow connect the processes, as `MultiWorkerMirroredStrategy` does; once a process."""
+    here = context.context()
+    if here._collective_ops_server_def is not None:
+        return
+    if here._context_handle is not None:
+        raise RuntimeError(
+            "TensorFlow connects GPUs only before it begins to work: make the strategy right after the imports, above the first "
+            f"tensor, dataset and model. Received on rank {control.rank}: TensorFlow at work."
+        )
+    ports = control.all_gather_array(np.array([free_ports(len(hosts))]))
+    # The first rank of a host chooses for all that are there, or two might choose the same.
+    chosen = [ports[hosts.index(host)][hosts[:rank].count(host)] for rank, host in enumerate(hosts)]
+    cluster = tf.train.ClusterSpec({"worker": [f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True)]})
+    here.configure_collective_ops(
+        collective_leader=_LEADER,
+        device_filters=(f"/job:worker/task:{control.rank}",),
+        scoped_allocator_enabled_ops=(),  # it would join buckets that come one after the other
+    )
+    # The service ends all processes when one dies within a sum.
+    job = context.coordination_config_pb2.CoordinatedJob(name="worker", num_tasks=control.size)
+    here.configure_coordination_service(service_type="standalone", service_leader=_LEADER, coordinated_jobs=[job])
+    here.enable_collective_ops(
+        tensorflow_server_pb2.ServerDef(
+            cluster=cluster.as_cluster_def(),
+            default_session_config=here.config,
+            job_name="worker",
+            task_index=control.rank,
+            protocol="grpc",
+        )
+    )
+    here.ensure_initialized()

@@ -1,0 +1,264 @@
+"""What the user holds."""
+
+import contextlib
+import logging
+import os
+from collections.abc import Iterator
+from typing import Any, Literal
+
+import tensorflow as tf
+
+from tfdist._compat.calls import current_call
+from tfdist._compat.keras_version import choice
+from tfdist._compat.layers import finalize_layers
+from tfdist._compat.unsupported import check_backend, check_keras_package
+from tfdist._compat.variables import optimizer_variables, training_variables_of
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.comm.tensors import check_numbers
+from tfdist.compression import compression_of, PowerSGD
+from tfdist.data.datasets.global_input import explain_dataset, InputCheck
+from tfdist.integration.extended import HierarchicalExtended
+from tfdist.integration.fit.logs import global_metrics
+from tfdist.integration.install import patch_keras
+from tfdist.integration.optimizers.adoption import adopt
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
+from tfdist.strategy.assembly import assemble, Options
+from tfdist.strategy.preflight import Preflight
+from tfdist.sync.base import Sync
+
+_log = logging.getLogger(__name__)
+
+
+class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
+    """Trains a Keras model on all devices of all processes of a job, each with a part of every batch.
+
+    ```
+    gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's rows ) )
+    ```
+
+    Weights after a step are those that one process would have after the same global batch. The batch size given to a dataset, or
+    to `fit`, is the global one; it is divided among the replicas, as evenly as it can be, and each row has the same weight.
+
+    Args:
+        devices: This process's devices, such as `["GPU:0", "GPU:1"]`. Defaults to its share of the host's GPUs, or, without
+            GPUs, all logical CPUs.
+        communicator: "local", "horovod", "mpi", "tensorflow", or "auto" to go by what started the process; or a `ClusterResolver`.
+            Defaults to `"auto"`.
+        fusion_bytes: Gradients are sent together up to this size, in bytes, or an eighth of all; 0 sends each alone. Defaults to
+            16 MiB.
+        compression: How gradients are made smaller between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
+            with settings of your own, or not at all. Defaults to `None`.
+        algorithm: How ranks sum: "engine" is the engine's own; over MPI also "ring", "halving_doubling", "binary_blocks",
+            "hierarchical", "hierarchical_master", "hybrid"; "auto" is the fastest by prediction. Defaults to `"auto"`.
+        pipelined: For a `PipelineModel`, whose stages are devices: over how many ranks each pipeline goes; `True` for 1. Defaults
+            to `False`: each device is a replica.
+        check_input: What ranks compare of the data that they read: "auto" the start of each row, "every" all of each row, "first"
+            the first batch only, "off" nothing. Defaults to `"auto"`.
+        sync: When ranks exchange in `fit`, if not in every step: one of `tfdist.sync`. Defaults to `None`.
+        elastic: Whether `fit` goes on without a rank that is lost. Defaults to what `tfdist run --min-np` says.
+        shard_optimizer: Whether `fit` updates each variable on one rank, which alone keeps its slots; "hosts" for one rank of each
+            host. Defaults to `False`.
+        loss_reduction: What the loss of a custom `train_step` is to a replica's samples. "auto" finds that out from what the step
+            computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
+            adds them up; both turn that analysis off. Defaults to `"auto"`.
+
+    Raises:
+        ValueError: If an argument is not one of those known, a device does not exist or is given twice.
+        RuntimeError: If the process was started as one of several and no engine reaches the others.
+
+    Example:
+        >>> strategy = HierarchicalStrategy()
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
+        >>> history = model.fit(np.ones((8, 1)), np.ones((8, 1)), batch_size=4, verbose=0)
+    """
+
+    def __init__(
+        self,
+        devices: list[str] | None = None,
+        *,
+        communicator: str = "auto",
+        fusion_bytes: int = DEFAULT_FUSION_BYTES,
+        compression: str | PowerSGD | None = None,
+        algorithm: str = "auto",
+        pipelined: bool | int = False,
+        check_input: InputCheck = "auto",
+        sync: Sync | None = None,
+        elastic: bool | None = None,
+        shard_optimizer: bool | Literal["hosts"] = False,
+        loss_reduction: Literal["auto", "mean", "sum"] = "auto",
+    ) -> None:
+        check_backend()
+        options = Options(
+            devices, communicator, fusion_bytes, compression_of(compression), algorithm, int(pipelined),
+            check_input, sync, elastic, shard_optimizer, loss_reduction,
+        )  # fmt: skip
+        runner, self._coordinator, found, self._settings = assemble(options)
+        self._devices, self._pipelined = found.own, options.pipelined
+        self.check_input, self.loss_reduction = check_input, loss_reduction
+        self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
+        self._final_results: dict[int, Any] = {}
+        self.preflight = Preflight(self, runner, self._coordinator, self._settings)
+        # The parent class is there for Keras, which by it averages metrics over processes; its own constructor would start
+        # TensorFlow's cluster.
+        tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, found.replicas, runner))
+        choice.when_chosen(patch_keras)
+
+    @property
+    def _world(self) -> World:
+        return self.extended.group.active_world
+
+    @property
+    def cluster_resolver(self) -> Any:
+        """What says which worker this is, for scripts that ask; None where no TF_CONFIG is set and none was given."""
+        if self._cluster_resolver is None and os.environ.get("TF_CONFIG"):
+            self._cluster_resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
+        return self._cluster_resolver
+
+    @property
+    def rank(self) -> int:
+        """This process's rank, from 0."""
+        return self._world.rank
+
+    @property
+    def size(self) -> int:
+        """The number of processes."""
+        return self._world.size
+
+    @property
+    def is_chief(self) -> bool:
+        """Whether this is rank 0, which prints."""
+        return self.rank == 0
+
+    @property
+    def verbose(self) -> int:
+        """What to give to `fit(verbose=)`: 1 on rank 0, else 0."""
+        return int(self.is_chief)
+
+    @property
+    def devices(self) -> list[str]:
+        """This process's devices."""
+        return list(self._devices)
+
+    @property
+    def pipelined(self) -> int:
+        """Over how many ranks each pipeline goes; 0 if there are none."""
+        return self._pipelined
+
+    @property
+    def topology(self) -> Topology:
+        """Hosts x processes x devices."""
+        return self._world.topology
+
+    def __repr__(self) -> str:
+        settings = {**self._settings, **{name: getattr(self, name) for name in ("devices", "pipelined", "rank", "size")}}
+        settings |= {"num_replicas_in_sync": self._world.num_replicas, "topology": str(self.topology)}
+        return f"{type(self).__name__}(\n" + "".join(f"    {name}={value!r},\n" for name, value in sorted(settings.items())) + ")"
+
+    @contextlib.contextmanager
+    def chief_first(self) -> Iterator[None]:
+        """Lets rank 0 do something before all others, then one rank of each other host, such as to download and unpack data.
+
+        So nobody sees half of it, whether hosts share a disk or not. Call it on all ranks; what is there already must be left out.
+        Processes that join an elastic job later do not wait for each other.
+
+        Example:
+            >>> strategy = HierarchicalStrategy()
+            >>> with strategy.chief_first():
+            ...     os.makedirs("/tmp/tfdist-data", exist_ok=True)
+        """
+        turn = self.topology.turn(self.rank)
+        for _ in range(turn):
+            self._coordinator.barrier("do something after others")
+        yield
+        for _ in range(2 - turn):
+            self._coordinator.barrier("do something after others")
+
+    def broadcast(self, model: Any, *optimizers: Any) -> None:
+        """Gives every rank the weights, and the optimizers' states, that rank 0 has now.
+
+        Call it on all ranks before a loop of your own, after rank 0 alone has loaded a checkpoint; `fit` does so by itself.
+
+        Args:
+            model: A Keras model that was built, in this strategy's scope, on every rank.
+            *optimizers: Those that train it besides the one that it was compiled with, as in a loop of your own. If one trains
+                other models too, and with Keras 2, call its `build` on all ranks first.
+
+        Example:
+            >>> strategy = HierarchicalStrategy()
+            >>> with strategy.scope():
+            ...     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+            >>> optimizer = keras.optimizers.Adam()
+            >>> strategy.broadcast(model, optimizer)
+        """
+        for optimizer in filter(None, (getattr(model, "optimizer", None), *optimizers)):
+            if not getattr(optimizer, "built", True) and model.trainable_variables:  # else the first step makes them
+                adopt(optimizer, self)
+                with self.scope():
+                    optimizer.build(model.trainable_variables)
+        of_optimizers = [variable for optimizer in optimizers for variable in optimizer_variables(optimizer)]
+        self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
+        finalize_layers(model)
+
+    def run(self, fn: Any, args: Any = (), kwargs: Any = None, options: Any = None) -> Any:
+        """Runs `fn` on every replica; see `tf.distribute.Strategy.run`."""
+        # A user's `if` and `for` over tensors are converted, as TensorFlow does it; our own code is not.
+        status = tf.__internal__.autograph.control_status_ctx()
+        return self._run(tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False), args, kwargs, options)
+
+    @tf.autograph.experimental.do_not_convert
+    def _run(self, fn: Any, args: Any, kwargs: Any, options: Any) -> Any:
+        check_keras_package()
+        outputs = super().run(fn, args, kwargs, options)
+        if not self._world.has_other_replicas:
+            return outputs
+        final = {**self.extended.means, **global_metrics(current_call(), outputs, self.extended.means)}
+        if final:
+            outputs = {**outputs, **final}
+            # Keras will now ask for the mean, or the sum, over the ranks of what is the same on all.
+            self._final_results = {id(value): value for value in tf.nest.flatten(final)}
+        return outputs
+
+    @tf.autograph.experimental.do_not_convert
+    def reduce(self, reduce_op: Any, value: Any, axis: Any) -> Any:
+        """Reduces `value` over all replicas; see `tf.distribute.Strategy.reduce`."""
+        if isinstance(value, dict | list | tuple):
+            return tf.nest.map_structure(lambda part: self.reduce(reduce_op, part, axis), value)
+        if id(value) in self._final_results:
+            return value
+        if self._world.has_other_replicas:
+            check_numbers(value)
+        if axis is not None and all(tf.convert_to_tensor(part).shape.rank == 0 for part in self.experimental_local_results(value)):
+            axis = None
+        return super().reduce(reduce_op, value, axis)
+
+    @tf.autograph.experimental.do_not_convert
+    def gather(self, value: Any, axis: int) -> Any:
+        """Puts the values of all replicas behind each other; see `tf.distribute.Strategy.gather`."""
+        if isinstance(value, dict | list | tuple):
+            return tf.nest.map_structure(lambda part: self.gather(part, axis), value)
+        return super().gather(value, axis)
+
+    def explain_input(self, dataset: tf.data.Dataset) -> str:
+        """Says, for each transformation of a dataset, whether each rank does it for all rows or for its own only.
+
+        Example:
+            >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))
+                   rows of a rank
+            batch  its own, 1 of 1
+            map    its own, 1 of 1
+            range  all
+        """
+        return explain_dataset(dataset, self._world)
+
+    def experimental_distribute_dataset(self, dataset: Any, options: Any = None) -> Any:
+        """Divides each batch of a dataset among the replicas; see `tf.distribute.Strategy.experimental_distribute_dataset`."""
+        self.preflight.before_dataset(dataset)
+        return super().experimental_distribute_dataset(dataset, options)
+
+    def distribute_datasets_from_function(self, dataset_fn: Any, options: Any = None) -> Any:
+        """Feeds the replicas of each process from its own dataset; see `tf.distribute.Strategy`."""
+        self.preflight.before_dataset(None)
+        return super().distribute_datasets_from_function(dataset_fn, options)

@@ -1,0 +1,134 @@
+"""What comes before a model runs on several replicas."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, current_call, is_trained_on
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.layers import finalize_layers
+from tfdist._compat.variables import all_variables, first_copy, unwrap
+from tfdist.comm.coordinator import Coordinator
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.data.datasets.chain import static_batch_size, unseeded_shuffle
+from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.integration.fit.settings import call_settings, lasting_settings
+from tfdist.integration.optimizers.adoption import adopt, make_replica_safe
+from tfdist.state.seeds import share_seeds
+from tfdist.state.training_state import build_optimizer
+from tfdist.step.features import callback_features, model_features, optimizer_features
+from tfdist.step.runner import StepRunner
+from tfdist.strategy.checks import check_call, check_reduction, check_shuffle
+
+
+class Preflight:
+    """Refuses what would go wrong without a word, and lets all ranks of a strategy with these settings begin alike."""
+
+    def __init__(
+        self, strategy: tf.distribute.Strategy, runner: StepRunner, coordinator: Coordinator, settings: dict[str, object]
+    ) -> None:
+        self._strategy, self._runner, self._coordinator, self._settings = strategy, runner, coordinator, settings
+        self._reduction_checked = False
+
+    def before_fit(self, arguments: dict[str, object]) -> None:
+        """Gives all ranks the same seeds, unless each has data of its own."""
+        for component in self._runner.components:
+            component.on_fit_begin(arguments)
+        check_compatible(self._runner.features, callback_features(arguments.get("callbacks")))
+        if self._strategy.size > 1 and not is_per_rank(arguments.get("x")):
+            share_seeds(self._runner.group, self._coordinator)
+        for component in self._runner.components:
+            component.on_fit_ready(arguments)
+
+    def after_fit(self, model: keras.Model, *, completed: bool) -> None:
+        """Leaves all ranks with the same state, unless an error has ended it."""
+        for component in self._runner.components:
+            component.on_fit_end(model, completed=completed)
+        if completed:
+            self._runner.inputs.dataset = None  # its arrays may be large, and strategies live as long as the process
+            if not self._runner.recovery.is_elastic:  # else a rank that is lost now would end a training that is done
+                self._runner.compare_weights(model)
+
+    def before_train_on_batch(self, call: Call) -> None:
+        """Prepares a step that reads no dataset."""
+        if Feature.SHARDING in self._runner.features:
+            check_compatible({Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3}, optimizer_features(call.model.optimizer))
+        for component in self._runner.components:
+            component.on_call_begin(call, trains=True)
+
+    def before_dataset(self, dataset: tf.data.Dataset | None) -> None:
+        """Compares the ranks before a dataset is read, and gives all the same weights."""
+        call, runner = current_call(), self._runner
+        is_client = runner.sync.has_client_data and is_trained_on(call)
+        batch_size = None if dataset is None or is_client else static_batch_size(dataset)
+        if call is not None:
+            self._prepare_model(call, dataset, batch_size)
+        settings: dict[str, Any] = {"global batch size": batch_size, "strategy": self._settings, "versions": versions()}
+        if call is not None and is_trained_on(call):
+            runner.recovery.compare_settings(lambda: {**settings, **lasting_settings(call)})
+        if runner.recovery.is_prepared() or self._strategy.size == 1:
+            self._reduction_checked = True  # workers that join later do not take part in it
+            return
+        check_shuffle(dataset is not None and unseeded_shuffle(dataset))
+        if call is not None:
+            settings |= call_settings(call)
+            if dataset is None or runner.sync.has_client_data or is_per_rank(call.arguments.get("x")):
+                settings[call.method].pop("class_weight", None)  # each rank may have counted the classes of its own samples
+            if not self._are_optimizers_alike(call):
+                settings["optimizer"].pop("learning_rate", None)  # that of rank 0 is taken, with all else that it has loaded
+        self._coordinator.compare(call.method if call else "training", settings)
+        if not self._reduction_checked:
+            self._reduction_checked = True
+            if not runner.recovery.is_joining:  # the others have done so
+                check_reduction(self._strategy)
+        runner.initial_values.broadcast_new()
+        if call is not None:
+            # Ranks that exchange in every step compare the rest before the first one.
+            runner.initial_values.compare(call.model, is_thorough=call.method == "fit" and runner.sync.has_local_steps)
+            finalize_layers(call.model)
+
+    def _prepare_model(self, call: Call, dataset: tf.data.Dataset | None, batch_size: int | None) -> None:
+        # Imported late, since they subclass Keras: see `_compat/keras_version.py`.
+        from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
+        from tfdist.mixed_precision import LossScaleOptimizer
+
+        optimizer, trains = getattr(call.model, "optimizer", None), is_trained_on(call)
+        of_all = None if dataset is None or is_per_rank(dataset) else batch_size  # by the policy OFF, a batch is one rank's
+        check_call(call, getattr(dataset, "element_spec", None), of_all, self._strategy.topology)
+        self._check_features(call.model, trains=trains)
+        make_replica_safe(optimizer)
+        adopt(optimizer, self._strategy)
+        if is_keras_loss_scale(optimizer):
+            LossScaleOptimizer.take_over(optimizer)
+        for component in self._runner.components:
+            component.on_call_begin(call, trains=trains)
+
+    def _check_features(self, model: keras.Model, *, trains: bool) -> None:
+        features = {**model_features(model), Feature.MULTI_PROCESS: self._strategy.size > 1}
+        if trains:
+            features |= optimizer_features(model.optimizer)
+            features[Feature.POWER_SGD] = isinstance(self._settings["compression"], dict) and self._settings["compression"]
+        else:
+            features.pop(Feature.FEDERATED, None)
+        check_compatible(features)
+
+    def _are_optimizers_alike(self, call: Call) -> bool:
+        """Whether all ranks have taken as many steps; where one alone has loaded a file, the others' have no variables yet."""
+        model, iterations = call.model, getattr(getattr(call.model, "optimizer", None), "iterations", None)
+        if iterations is None:
+            return True
+        steps = int(first_copy(unwrap(iterations)).numpy())
+        numbers = self._coordinator.gather(f"{call.method}: compare optimizers", len(all_variables(model)) * 2**40 + steps)
+        if len({number >> 40 for number in numbers}) > 1:
+            with self._strategy.scope():
+                build_optimizer(model)
+        return len(set(numbers)) == 1
+
+
+def versions() -> dict[str, str]:
+    """Those of what trains."""
+    # To import the package here, which names all that is public, would turn the order of imports round.
+    return {"tensorflow": tf.__version__, "keras": keras.__version__, "tfdist": sys.modules["tfdist"].__version__}

@@ -1,0 +1,1 @@
+"""Sync policies: what runs each of the public settings of `tfdist.sync`."""
