@@ -102,7 +102,8 @@ def test_each_paper_is_named_where_its_rule_is():
 @pytest.mark.parametrize("module", ["callbacks", "optimizers", "pipeline", "sync"])
 def test_what_is_public_is_in_the_reference(module):
     listed = (ROOT / "docs" / "api.md").read_text()
-    for name in vars(getattr(tfdist, module)):
+    package = getattr(tfdist, module)
+    for name in getattr(package, "__all__", vars(package)):
         if name[0].isupper() and name != "Any":
             assert re.search(rf":: tfdist\.{module}\.(\w+\.)?{name}$", listed, re.MULTILINE), name
 

@@ -11,7 +11,7 @@ import pytest
 from tfdist._compat.keras_version import KERAS_3
 
 ROOT = pathlib.Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "internals.md").read_text()
+PAGE = pathlib.Path(__file__).with_name("private_names.md").read_text()
 ROW = re.compile(r"^\| ([\w.]+) \| (`.*`) \|", re.MULTILINE)
 OTHER_STACK = "## Keras 2" if KERAS_3 else "## Keras 3"
 # Of Python, tensorflow-addons, Horovod, and Keras 3.16 alone; and parts of names of ours.
