@@ -1,9 +1,12 @@
 import json
+import warnings
+from unittest import mock
 
 import pytest
 
-from tfdist.cluster.launch import read_launch
+from tfdist.cluster.launch import Launch, read_launch
 from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.tcp.ports import free_ports
 
 HOROVOD = {"HOROVOD_RANK": "1", "HOROVOD_SIZE": "2"}
 OPEN_MPI = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "PMIX_RANK": "0", "PMIX_NAMESPACE": "x"}
@@ -26,20 +29,20 @@ TWO = {"worker": ["a:1", "b:1"]}
         (OPEN_MPI, "Open MPI's mpirun", 0, 4, "mpi"),
         ({**OPEN_MPI, **SLURM}, "Open MPI's mpirun", 0, 4, "mpi"),
         ({**SLURM, "PMIX_RANK": "1", "PMIX_NAMESPACE": "x"}, "srun --mpi=pmix", 1, 2, "mpi"),
-        (SLURM, "srun", 1, 2, "tensorflow"),
-        ({**SLURM, "PMI_RANK": "1", "PMI_SIZE": "2"}, "srun", 1, 2, "tensorflow"),
+        (SLURM, "srun", 1, 2, "tcp"),
+        ({**SLURM, "PMI_RANK": "1", "PMI_SIZE": "2"}, "srun", 1, 2, "tcp"),
         ({"PMI_RANK": "1", "PMI_SIZE": "2"}, "a PMI process manager", 1, 2, "mpi"),
         ({"MV2_COMM_WORLD_RANK": "1", "MV2_COMM_WORLD_SIZE": "2"}, "MVAPICH", 1, 2, "mpi"),
         (TORCHRUN, "torchrun", 1, 2, None),
         ({"JSM_NAMESPACE_RANK": "1", "JSM_NAMESPACE_SIZE": "2"}, "jsrun", 1, 2, None),
         ({"FLUX_TASK_RANK": "1", "FLUX_JOB_SIZE": "2"}, "flux run", 1, 2, None),
         ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "a"}, "a PyTorchJob", 1, 2, None),
-        (tf_config("worker", 1, **TWO), "TF_CONFIG", 1, 2, "tensorflow"),
-        (tf_config("chief", 0, chief=["c:1"], **TWO), "TF_CONFIG", 0, 3, "tensorflow"),
-        (tf_config("worker", 0, chief=["c:1"], **TWO), "TF_CONFIG", 1, 3, "tensorflow"),
-        (tf_config("worker", 1, master=["c:1"], **TWO), "TF_CONFIG", 2, 3, "tensorflow"),
-        ({**tf_config("worker", 1, **TWO), "PMI_RANK": "0", "PMI_SIZE": "1"}, "TF_CONFIG", 1, 2, "tensorflow"),
-        ({**tf_config("worker", 0, **TWO), **SLURM}, "TF_CONFIG", 0, 2, "tensorflow"),  # as a script of srun's may set it
+        (tf_config("worker", 1, **TWO), "TF_CONFIG", 1, 2, "tcp"),
+        (tf_config("chief", 0, chief=["c:1"], **TWO), "TF_CONFIG", 0, 3, "tcp"),
+        (tf_config("worker", 0, chief=["c:1"], **TWO), "TF_CONFIG", 1, 3, "tcp"),
+        (tf_config("worker", 1, master=["c:1"], **TWO), "TF_CONFIG", 2, 3, "tcp"),
+        ({**tf_config("worker", 1, **TWO), "PMI_RANK": "0", "PMI_SIZE": "1"}, "TF_CONFIG", 1, 2, "tcp"),
+        ({**tf_config("worker", 0, **TWO), **SLURM}, "TF_CONFIG", 0, 2, "tcp"),  # as a script of srun's may set it
         ({**tf_config("worker", 0, **TWO), **HOROVOD}, "horovodrun", 1, 2, "horovod"),
     ],
 )
@@ -101,3 +104,14 @@ def test_alone_on_purpose():
 def test_an_unknown_name():
     with pytest.raises(ValueError, match="'auto' or one of.*Received: communicator='nccl'"):
         create_communicator("nccl")
+
+
+def test_the_old_name_of_the_tcp_backend_is_a_deprecated_alias():
+    launch = Launch("TF_CONFIG", 0, 1, "tcp", (), (f"127.0.0.1:{free_ports(1)[0]}",))
+    with mock.patch("tfdist.comm.backends.communicator.read_launch", return_value=launch):
+        with pytest.warns(DeprecationWarning, match="communicator='tcp'") as caught:
+            assert create_communicator("tensorflow", {}).backend.name == "tcp"
+        assert [warning.filename for warning in caught] == [__file__]
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", DeprecationWarning)
+            assert create_communicator("tcp", {}).backend.name == "tcp"

@@ -8,7 +8,9 @@ import importlib
 import importlib.abc
 import importlib.machinery
 import inspect
+import os
 import sys
+import traceback
 import types
 import warnings
 from collections.abc import Callable, Sequence
@@ -16,6 +18,7 @@ from typing import TypeVar
 
 _Class = TypeVar("_Class", bound=type)
 
+_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _PLANS = ("binary_blocks", "cost", "halving_doubling", "hierarchical", "hybrid", "plan", "ring")
 MOVED_MODULES = {
     "tfdist.agreement": "tfdist.errors",
@@ -30,11 +33,21 @@ RENAMED_ARGUMENTS = {
     "OptimizerRestart": {"every": "every_epochs"},
     "PolynomialDecay": {"end": "minimum"},
 }
+RENAMED_BACKENDS = {"tensorflow": "tcp"}
 
 
 def _warn(old: str, instead: str) -> None:
-    """Attributes the warning to whoever called the caller: Python shows it only for the user's own code."""
-    warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=3)
+    """Attributes the warning to the nearest caller outside this package: Python shows it only for the user's own code."""
+    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
+    level = next((level for level, file in enumerate(files, 1) if not file.startswith(_PACKAGE_FOLDER)), 1)
+    warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=level)
+
+
+def current_backend_name(name: str) -> str:
+    """Resolves an old value of `communicator=`."""
+    if name in RENAMED_BACKENDS:
+        _warn(f"communicator={name!r}", f"use communicator={RENAMED_BACKENDS[name]!r}")
+    return RENAMED_BACKENDS.get(name, name)
 
 
 def _spectrain_staleness(stages: int) -> object:

@@ -23,7 +23,7 @@ BACKENDS = {
         "horovod",
         'pip install --force-reinstall --no-deps "$(docker/horovod_wheel.sh python)"',
     ),
-    "tensorflow": Entry("tfdist.comm.backends.tcp.backend", "tensorflow", "tensorflow"),
+    "tcp": Entry("tfdist.comm.backends.tcp.backend", "tensorflow", "tensorflow"),
 }
 # By their launchers, of those that have one.
 LAUNCHERS = {entry.launcher: entry for entry in BACKENDS.values() if entry.launcher}

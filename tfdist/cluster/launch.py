@@ -62,7 +62,7 @@ _LAUNCHERS = (
     _Launcher("Open MPI's mpirun", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "mpi"),
     _Launcher("srun --mpi=pmix", "PMIX_RANK", "SLURM_NTASKS", "mpi", needs=("PMIX_NAMESPACE", "SLURM_STEP_ID")),
     _Launcher("MVAPICH", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "mpi"),
-    _Launcher("srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "tensorflow", needs=("SLURM_STEP_NODELIST",)),
+    _Launcher("srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "tcp", needs=("SLURM_STEP_NODELIST",)),
     _Launcher("a PMI process manager", "PMI_RANK", "PMI_SIZE", "mpi"),
     _Launcher("jsrun", "JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE", None),
     _Launcher("flux run", "FLUX_TASK_RANK", "FLUX_JOB_SIZE", None),
@@ -75,10 +75,10 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
     """Says which launcher started this process, and as which rank of how many; None if no known launcher's variables are there."""
     found = next((_read(environ, each) for each in _LAUNCHERS if {each.rank, each.size, *each.needs} <= environ.keys()), None)
     # A shell within a job, of srun's for example, is a process of one; a TF_CONFIG that is set there says more.
-    is_connected = found is not None and found.size > 1 and found.backend not in (None, "tensorflow")
+    is_connected = found is not None and found.size > 1 and found.backend not in (None, "tcp")
     if environ.get("TF_CONFIG") and not is_connected:
         return _read_tf_config(environ["TF_CONFIG"])
-    if found is not None and found.size > 1 and found.backend == "tensorflow":
+    if found is not None and found.size > 1 and found.backend == "tcp":
         return dataclasses.replace(found, addresses=slurm.read_addresses(environ))
     return found
 
@@ -119,7 +119,7 @@ def _read_tf_config(text: str) -> Launch | None:
     if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
         raise ValueError(f"TF_CONFIG must name each task's address as host:port. Received: {wrong}.")
     rank = places.index((kind, index))
-    return Launch("TF_CONFIG", rank, len(workers), "tensorflow", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
+    return Launch("TF_CONFIG", rank, len(workers), "tcp", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
 
 
 def _parse(text: str) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from tfdist._compat.deprecated import current_backend_name
 from tfdist.cluster.backends import BACKENDS
 from tfdist.cluster.launch import Launch, read_launch
 from tfdist.comm.backends.backend import Backend
@@ -23,7 +24,7 @@ def create_communicator(name: Any = "auto", environ: Mapping[str, str] | None = 
     """Connects this process with the others of its job.
 
     Args:
-        name: "local", "horovod", "mpi", "tensorflow", or "auto" to go by the launcher's environment; or a `ClusterResolver` of
+        name: "local", "horovod", "mpi", "tcp", or "auto" to go by the launcher's environment; or a `ClusterResolver` of
             `tf.distribute`, which says what TF_CONFIG says. Defaults to "auto".
         environ: The environment variables. Defaults to `os.environ`.
         is_elastic: Whether the others go on when one has ended. Defaults to `False`.
@@ -41,12 +42,13 @@ def create_communicator(name: Any = "auto", environ: Mapping[str, str] | None = 
         'local'
     """
     environ = os.environ if environ is None else environ
+    name = current_backend_name(name) if isinstance(name, str) else name
     if hasattr(name, "cluster_spec"):
         task = {"type": name.task_type, "index": name.task_id}
         name, environ = "auto", {"TF_CONFIG": json.dumps({"cluster": name.cluster_spec().as_dict(), "task": task})}
-    elif environ.get("TF_CONFIG") and (name == "tensorflow" or is_elastic):
+    elif environ.get("TF_CONFIG") and (name == "tcp" or is_elastic):
         # Another launcher may be around: what it says of the processes is not what TF_CONFIG says.
-        name, environ = "auto" if name == "tensorflow" else name, {"TF_CONFIG": environ["TF_CONFIG"]}
+        name, environ = "auto" if name == "tcp" else name, {"TF_CONFIG": environ["TF_CONFIG"]}
     if name != "auto" and name not in BACKENDS:
         raise ValueError(f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}. Received: communicator={name!r}.")
     launch = read_launch(environ)

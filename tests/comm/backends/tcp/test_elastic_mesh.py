@@ -197,8 +197,8 @@ def test_who_does_not_start_ends_the_others_so_that_a_launcher_may_start_all_aga
     addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
     monkeypatch.setenv("TFDIST_START_TIMEOUT_S", "0.3")
     with pytest.raises(TimeoutError, match="rank 1"):
-        connect_members(Launch("TF_CONFIG", 0, 2, "tensorflow", (), addresses=addresses))
+        connect_members(Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=addresses))
     monkeypatch.setenv(MIN_RANKS, "1")
     with pytest.raises(SystemExit) as ended:
-        connect_members(Launch("TF_CONFIG", 0, 2, "tensorflow", (), addresses=addresses))
+        connect_members(Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=addresses))
     assert ended.value.code == TOO_FEW

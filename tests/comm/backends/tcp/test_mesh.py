@@ -133,7 +133,7 @@ def test_a_port_that_is_taken():
 
 
 def test_the_time_to_start(monkeypatch):
-    launch = Launch("TF_CONFIG", 0, 2, "tensorflow", (), addresses=tuple(addresses(2)))
+    launch = Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=tuple(addresses(2)))
     monkeypatch.setenv("TFDIST_START_TIMEOUT_S", "0.2")
     begin_s = time.monotonic()
     with pytest.raises(TimeoutError, match=r"must start within 0\.2 s"):

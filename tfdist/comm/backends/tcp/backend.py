@@ -47,7 +47,7 @@ def create_elastic_engine(mesh: ElasticMesh) -> HostBackend:
 
 def _create_engine(mesh: Mesh, ranks: Sequence[int] | None = None) -> HostBackend:
     """Each of the two has connections of its own, since they are used by different threads."""
-    return HostBackend("tensorflow", TcpControlPlane(TcpTransport(mesh, ranks)), TcpTransport(mesh, ranks))
+    return HostBackend("tcp", TcpControlPlane(TcpTransport(mesh, ranks)), TcpTransport(mesh, ranks))
 
 
 def connect_members(launch: Launch | None) -> ElasticMesh:
