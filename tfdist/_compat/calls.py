@@ -1,4 +1,4 @@
-"""The method of a model that is running."""
+"""The call context: which Keras method (`fit`, `evaluate`, ...) is running, and with which arguments."""
 
 from __future__ import annotations
 
@@ -14,36 +14,35 @@ import tensorflow as tf
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
 from tfdist._compat.user_code import user_classes
 from tfdist._compat.variables import unwrap
+from tfdist.errors import UsageError
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
-_OF_REPLICAS = {"num_replicas_in_sync", "compute_average_loss", "scale_regularization_loss", "replica_id_in_sync_group", "topology"}
+_REPLICA_API = {"num_replicas_in_sync", "compute_average_loss", "scale_regularization_loss", "replica_id_in_sync_group", "topology"}
 
 
 class Call:
-    """A Keras method of a model that is running, and what it was given, by name, with defaults.
+    """A running Keras method of a model, with its arguments by name, including defaults.
 
     Attributes:
-        is_silenced: Whether it shows no progress since another rank does.
-        epochs: Hands out its steps; None until Keras has made it, and in methods that take a single batch.
-        callbacks: Keras's list of all callbacks; None until Keras has made it.
+        is_silenced: Whether its progress bar is off because another rank shows one.
+        epochs: Its epoch iterator; None until Keras has created it, and in methods that take a single batch.
+        callbacks: Keras's list of all callbacks; None until Keras has created it.
     """
 
-    def __init__(self, method: str, model: Any, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, method: str, model: keras.Model, arguments: Mapping[str, Any]) -> None:
         self.method, self.model, self.arguments = method, model, arguments
         self.epochs: Any = None
         self.is_silenced = False
         given = arguments.get("callbacks")
-        self.callbacks: Any = given if isinstance(given, keras.callbacks.CallbackList) else None
+        self.callbacks: keras.callbacks.CallbackList = given if isinstance(given, keras.callbacks.CallbackList) else None
 
 
+# `tf.distribute` tells a strategy neither the model nor the arguments, so they cannot be passed down.
 _running: contextvars.ContextVar[Call | None] = contextvars.ContextVar("tfdist_running", default=None)
 
 
 def current_call() -> Call | None:
-    """The innermost Keras method that this code was called by.
-
-    `tf.distribute` tells a strategy neither the model nor what the user asked for.
-    """
+    """The innermost Keras method that is running."""
     return _running.get() or _find_call()
 
 
@@ -60,7 +59,7 @@ def note_callbacks(callbacks: keras.callbacks.CallbackList) -> None:
 
 @contextlib.contextmanager
 def within(call: Call) -> Iterator[None]:
-    """Lets what runs in here belong to a call, though another one, such as `evaluate`, runs within it."""
+    """Makes `call` the current call, even while another one, such as `evaluate`, runs within it."""
     token = _running.set(call)
     try:
         yield
@@ -69,13 +68,10 @@ def within(call: Call) -> Iterator[None]:
 
 
 def _find_call() -> Call | None:
-    """Finds a call on the stack that `patch_model_methods` came too late for, or that is not Keras's; the only place that reads the stack.
+    """Finds a call on the stack that began before `patch_model_methods`, or that is not Keras's.
 
-    In `model.fit(x, callbacks=[LearningRateScaling(64)])`, Python looks up `fit` before it makes the callback, which watches. And a
-    model may have a `fit` of its own, with a loop that never calls Keras's.
-
-    Raises:
-        RuntimeError: If this version of Keras keeps the steps of `fit` elsewhere.
+    In `model.fit(x, callbacks=[LearningRateScaling(64)])`, Python looks up `fit` before it creates the callback, which installs the
+    patch. And a model may override `fit` with a custom training loop.
     """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -84,53 +80,51 @@ def _find_call() -> Call | None:
             call = Call(frame.f_code.co_name, given["self"], given)
             call.epochs = given.get("epoch_iterator", given.get("data_handler"))
             if call.method == "fit" and call.callbacks and not call.epochs and is_keras_module(frame.f_globals["__name__"]):
-                raise RuntimeError(
-                    "The steps of `fit` are not where other versions of Keras keep them: make the callbacks before you call `fit`. "
-                    f"Received: Keras {keras.__version__}."
-                )
+                message = "Cannot find the epoch iterator of `fit` in this version of Keras: create the callbacks before the call."
+                raise UsageError(message, keras=keras.__version__)
             return call
         frame = frame.f_back
     return None
 
 
-def note_epochs(epochs: Any) -> None:
-    """Says what hands out the steps of the running call: the first that it makes, since `fit` makes another one to validate."""
+def note_epochs(epochs: object) -> None:
+    """Gives the running call its epoch iterator: the first that it creates, since `fit` creates another one for validation."""
     call = _running.get()
     if call is not None and call.epochs is None:
         call.epochs = epochs
 
 
 def is_trained_on(call: Call | None) -> bool:
-    """Whether the dataset that is being prepared is the one that `fit` trains on, and not the one to validate on."""
+    """Whether the dataset that is being prepared is the training data of `fit`, and not its validation data."""
     return call is not None and call.method == "fit" and call.epochs is None
 
 
 def passes_whole_batch(call: Call | None) -> bool:
-    """Whether every replica is handed the same whole batch, which it must then take its rows of."""
+    """Whether every replica receives the global batch, and must take its own shard."""
     return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
 def forbids_reading_ahead(call: Call | None) -> bool:
-    """Whether a call was given a Python generator, which yields each batch once.
+    """Whether prefetching would lose batches: a Python generator yields each one once.
 
-    Or a `PyDataset` that is read on in the next epoch: between two, its workers rest, and must not be asked.
+    The same holds for a `PyDataset` that continues across epochs: its workers are stopped between two, and must not be read.
     """
     if call is None:
         return False
     given = call.arguments
     kind, x = getattr(keras.utils, "PyDataset", keras.utils.Sequence), given.get("x")
-    is_read_on = isinstance(x, kind) and bool(given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None)
-    return is_read_on or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
+    continues = isinstance(x, kind) and bool(given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None)
+    return continues or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
 
 
 def names_replicas(call: Call | None) -> bool:
-    """Whether a model's class asks how many replicas there are, or which one it runs on."""
+    """Whether a model's code mentions the number of replicas, or the id of its replica."""
     functions = [function for cls in (user_classes(call.model) if call else ()) for function in vars(cls).values()]
-    return bool(_names_in(functions) & _OF_REPLICAS)
+    return bool(_names_in(functions) & _REPLICA_API)
 
 
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
-    """What functions call and read, and the functions of their modules that they name."""
+    """The names in the bytecode of functions, and of the global functions that they use."""
     names: set[str] = set()
     for function in functions:
         function = getattr(function, "python_function", function)  # of a `tf.function`
@@ -142,12 +136,12 @@ def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
     return names
 
 
-def is_jit_compiled(model: Any) -> bool:
-    """Whether XLA compiles the steps; under a strategy Keras turns its own "auto" off, and Keras 3.16 also what was asked for."""
+def is_jit_compiled(model: keras.Model) -> bool:
+    """Whether XLA compiles the steps; under a strategy Keras turns its own "auto" off, and Keras 3.16 also an explicit True."""
     return getattr(model, "_jit_compile", None) is True
 
 
-def is_compiled_outside(model: Any) -> bool:
-    """Whether Keras 3 made what counts the loss outside of a strategy's scope, so that each replica counts for itself."""
+def is_compiled_outside(model: keras.Model) -> bool:
+    """Whether Keras 3 created the loss tracker outside of a strategy's scope, so that it is not reduced over replicas."""
     tracker = getattr(model, "_loss_tracker", None) if KERAS_3 else None
     return tracker is not None and not isinstance(unwrap(tracker.variables[0]), tf.distribute.DistributedValues)

@@ -12,7 +12,6 @@ tfdist needs Keras, as to define its optimizers             tf_keras if the prog
 A layer of `tf_keras` is not enough, since a Keras 3 program may preprocess its data with `tf.keras.layers`.
 """
 
-import contextlib
 import functools
 import importlib
 import inspect
@@ -21,6 +20,7 @@ import sys
 from collections.abc import Callable
 from types import ModuleType
 
+from tfdist._compat.patches import Patch
 from tfdist.arguments import check_known
 
 PACKAGES = ("keras", "tf_keras")
@@ -37,7 +37,7 @@ class KerasChoice:
     def __init__(self) -> None:
         self.chosen: ModuleType | None = None
         self._waiting: list[Callable[[], None]] = []
-        self._hooks = contextlib.ExitStack()
+        self._hooks = Patch(self._watch, "Only the objects that a program creates show which Keras it trains with.")
         # Read before Keras 3 is imported here. With the legacy variable set, TensorFlow does not import it.
         uses_tf_keras = "tensorflow.keras" in sys.modules or "tf_keras.api._v2.keras" in sys.modules
         self._default = "tf_keras" if uses_tf_keras and "keras" not in sys.modules else "keras"
@@ -45,7 +45,7 @@ class KerasChoice:
         if len(candidates) == 1:
             self._choose(candidates[0])
         else:
-            self._watch(*candidates)
+            self._hooks()  # at import, since the program's next line may create a layer; the choice undoes it
 
     def resolve(self) -> ModuleType:
         """The chosen package; chooses now if that is still open."""
@@ -64,12 +64,13 @@ class KerasChoice:
 
     def _choose(self, package: ModuleType) -> ModuleType:
         self.chosen = package
-        self._hooks.close()
+        self._hooks.undo()
         while self._waiting:
             self._waiting.pop(0)()
         return package
 
-    def _watch(self, keras: ModuleType, tf_keras: ModuleType) -> None:
+    def _watch(self, _: Patch) -> None:
+        keras, tf_keras = (sys.modules[name] for name in PACKAGES)
         for cls in (keras.layers.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.losses.Loss):
             self._before_init(cls, lambda: self._choose(keras))
         for cls in (tf_keras.Model, tf_keras.optimizers.Optimizer, tf_keras.optimizers.legacy.Optimizer):
@@ -88,11 +89,7 @@ class KerasChoice:
 
         # Keras derives a layer's default config from the signature, and does not follow `__wrapped__`.
         init.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
-        if "__init__" in vars(cls):
-            self._hooks.callback(setattr, cls, "__init__", original)
-        else:
-            self._hooks.callback(delattr, cls, "__init__")
-        cls.__init__ = init  # type: ignore[method-assign, assignment]
+        self._hooks.set(cls, "__init__", init)
 
 
 def backend_of(package: ModuleType) -> str:

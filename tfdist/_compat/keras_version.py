@@ -1,6 +1,6 @@
-"""Which Keras this is.
+"""Lazy access to the Keras package and its major version.
 
-Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `choice.py` describes. A module that does either
+Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `keras_package.py` describes. A module that does so
 when it is imported, as to define a subclass, must therefore be imported inside a function by whatever `tfdist.strategy` imports;
 one that names Keras's classes in annotations needs `from __future__ import annotations`.
 """
@@ -11,7 +11,7 @@ from typing import cast, TYPE_CHECKING
 
 from tfdist._compat.keras_package import KerasChoice
 
-choice = KerasChoice()
+choice = KerasChoice()  # one for the process, as the patches of Keras's classes are
 
 
 class _LazyKeras:

@@ -1,15 +1,12 @@
-"""What layers make of their variables."""
+"""Refreshes the constants that layers derive from their variables."""
 
-from typing import Any
+from __future__ import annotations
 
 from tfdist._compat.keras_version import keras
 
 
-def finalize_layers(model: Any) -> bool:
-    """Lets `Normalization` layers go by their variables, which were given values: Keras computes with constants made of them.
-
-    Returned is whether there are some: graphs have these constants.
-    """
+def finalize_layers(model: keras.Model) -> bool:
+    """Recomputes the constants of `Normalization` layers; returns whether there are any, since traced graphs hold the old ones."""
     found = [layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)]
     for layer in found:
         layer.finalize_state()

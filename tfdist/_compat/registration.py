@@ -28,7 +28,7 @@ def register_lazily() -> None:
 
 
 class _Placeholder:
-    """Stands for the class of its own name, and imports it when Keras makes an instance."""
+    """Stands for the class of its own name, and imports it when Keras creates an instance."""
 
     @classmethod
     def from_config(cls, config: dict[str, object]) -> object:

@@ -5,65 +5,63 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable
-from types import ModuleType
 
 import tensorflow as tf
 
+from tfdist._compat.calls import METHODS
 from tfdist._compat.keras_package import backend_of, OVERRIDE, PACKAGES
 from tfdist._compat.keras_version import choice
-
-_MODEL_METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
+from tfdist._compat.patches import Patch, patch
+from tfdist.errors import LaunchError
 
 
 def check_backend() -> None:
-    """Raises a `RuntimeError` unless Keras computes with TensorFlow."""
-    backend = backend_of(choice.peek())
-    if backend != "tensorflow":
-        raise RuntimeError(
-            "tfdist needs Keras on the TensorFlow backend: set KERAS_BACKEND=tensorflow before Keras is imported. "
-            f"Received: Keras on the backend {backend!r}."
-        )
+    """Raises a `LaunchError` unless Keras computes with TensorFlow."""
+    if (backend := backend_of(choice.peek())) != "tensorflow":
+        raise LaunchError("Set KERAS_BACKEND=tensorflow before you import Keras: tfdist needs that backend.", backend=backend)
 
 
 def check_keras_package() -> None:
-    """Raises a `RuntimeError` if the step that is about to run belongs to a model of the package that was not chosen.
+    """Raises a `LaunchError` if the step that is about to run belongs to a model of the package that was not chosen.
 
     That package may have been imported at any time, so the call is looked for on the stack. Its layers and models may still be
     called inside a step, as a frozen teacher is.
     """
-    chosen = choice.resolve().__name__
-    other = next((sys.modules.get(name) for name in PACKAGES if name != chosen), None)
-    if other is None:
+    if (other := _other_package()) is None:
         return
-    _guard_optimizers(other)
+    _patch_other_optimizers()
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name in _MODEL_METHODS and frame.f_globals.get("__name__", "").startswith(f"{other.__name__}."):
-            raise _wrong_package(other, f"`{frame.f_code.co_name}` of a model")
+        if frame.f_code.co_name in METHODS and frame.f_globals.get("__name__", "").startswith(f"{other}."):
+            raise _wrong_package(method=frame.f_code.co_name)
 
 
-@functools.cache
-def _guard_optimizers(package: ModuleType) -> None:
-    """Makes the package's optimizers refuse to run under our strategy, where a custom loop would otherwise use them unpatched."""
-    check = functools.partial(_refusing, package)
-    if hasattr(package.optimizers.Optimizer, "apply"):  # Keras 3, whose `apply_gradients` calls it
-        package.optimizers.Optimizer.apply = check(package.optimizers.Optimizer.apply)
-        return
-    for cls in (package.optimizers.Optimizer, package.optimizers.legacy.Optimizer):
-        cls.apply_gradients = check(cls.apply_gradients)
+def _other_package() -> str | None:
+    return next((name for name in PACKAGES if name != choice.resolve().__name__ and sys.modules.get(name)), None)
 
 
-def _refusing(package: ModuleType, apply: Callable[..., object]) -> Callable[..., object]:
+@patch("A custom training loop could use an unpatched optimizer of the other Keras package, which no hook would notice.")
+def _patch_other_optimizers(patch: Patch) -> None:
+    optimizers = sys.modules[str(_other_package())].optimizers
+    is_keras_3 = hasattr(optimizers.Optimizer, "apply")  # its `apply_gradients` calls that
+    name = "apply" if is_keras_3 else "apply_gradients"
+    for cls in [optimizers.Optimizer] if is_keras_3 else [optimizers.Optimizer, optimizers.legacy.Optimizer]:
+        patch.set(cls, name, _refusing(getattr(cls, name)))
+
+
+def _refusing(apply: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(apply)
     def checked(self: object, *args: object, **kwargs: object) -> object:
         if hasattr(tf.distribute.get_strategy().extended, "group"):
-            raise _wrong_package(package, f"the optimizer {type(self).__name__}")
+            raise _wrong_package(optimizer=type(self).__name__)
         return apply(self, *args, **kwargs)
 
     return checked
 
 
-def _wrong_package(package: ModuleType, what: str) -> RuntimeError:
-    return RuntimeError(
+def _wrong_package(**culprit: str) -> LaunchError:
+    return LaunchError(
         f"tfdist distributes one Keras package in a process, and has chosen `{choice.resolve().__name__}`. Train with that one "
-        f"only, or set {OVERRIDE}={package.__name__} before tfdist is imported. Received: {what} of `{package.__name__}`."
+        f"only, or set {OVERRIDE}={_other_package()} before tfdist is imported.",
+        package=_other_package(),
+        **culprit,
     )

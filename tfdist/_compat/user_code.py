@@ -1,11 +1,11 @@
-"""Which parts of a model its user wrote."""
+"""Detects user-defined code in a model."""
 
 from __future__ import annotations
 
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
 
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
-# Layers of Keras's that run whatever they are given.
+# Keras layers that run arbitrary functions.
 _WRAPPERS = {"AddLoss", "AddMetric", "InstanceMethod", "Lambda", "SlicingOpLambda", "TFOpLambda", "TensorFlowOpLayer"}
 
 
@@ -27,9 +27,9 @@ def has_custom_step(model: keras.Model) -> bool:
 
 
 def may_merge_slices(model: keras.Model) -> bool:
-    """Whether a model's update is the same if the slices of an embedding's gradient are first added up by index, which sends less.
+    """Whether duplicate indices of a sparse gradient may be summed before it is sent, without changing the update.
 
-    Clipping looks at each slice by itself, and so do Keras 3's optimizers but SGD: they must be given all, as in one process.
+    Clipping treats each slice separately, and so do Keras 3's optimizers except SGD: they need all slices, as in one process.
     """
     optimizer = getattr(model, "optimizer", None)
     clips = any(getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm"))
@@ -38,14 +38,14 @@ def may_merge_slices(model: keras.Model) -> bool:
 
 
 def has_unbuilt_layers(model: keras.Model) -> bool:
-    """Whether a `build` of the user's will be called within the step, as Keras 2 does it."""
+    """Whether a user-defined `build` will be called within the step, as on Keras 2."""
     return not KERAS_3 and any(
         not layer.built and any("build" in vars(cls) for cls in user_classes(layer)) for layer in model._flatten_layers()
     )
 
 
 def has_user_code(model: keras.Model) -> bool:
-    """Whether a step runs anything but Keras's layers, which are known to treat each sample for itself."""
+    """Whether a step runs anything but Keras's layers, which are known to treat samples independently."""
     for layer in model._flatten_layers():
         has_operations = any(not isinstance(each, keras.layers.Layer) for each in getattr(layer, "_operations", ()))
         if user_classes(layer) or type(layer).__name__ in _WRAPPERS or has_operations:

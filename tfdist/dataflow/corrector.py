@@ -71,8 +71,9 @@ class Corrector:
         raise UnsupportedStepError(
             "Neither averaging nor summing over replicas gives this value as one process computes it: it mixes sums and means "
             "over the batch, or is not linear in one. That can be corrected only in the step itself, so move it out of tf.cond, "
-            f"tf.while_loop, tf.custom_gradient or a nested tf.function. To accept the difference, {OVERRIDE}. Received: "
-            f"{getattr(tensor, 'name', 'a tensor') if tf.is_symbolic_tensor(tensor) else 'a tensor'} of shape {tensor.shape}."
+            f"tf.while_loop, tf.custom_gradient or a nested tf.function. To accept the difference, {OVERRIDE}.",
+            tensor=tensor.name if tf.is_symbolic_tensor(tensor) else "eager",
+            shape=tensor.shape,
         )
 
     def exact(self, tensor: tf.Tensor) -> Value:
@@ -250,6 +251,7 @@ class Corrector:
             return
         raise UnsupportedStepError(
             "The step keeps values of single samples in a variable, and each replica sees only its own. First collect them with "
-            f"tf.distribute.get_replica_context().all_gather. To average the replicas' copies instead, {OVERRIDE}. Received: a "
-            f"write to {copy.name!r} of shape {copy.shape}."
+            f"tf.distribute.get_replica_context().all_gather. To average the replicas' copies instead, {OVERRIDE}.",
+            variable=copy.name,
+            shape=copy.shape,
         )

@@ -181,8 +181,10 @@ class Propagation:
         raise UnsupportedStepError(
             "The step compares samples of a batch with each other, and each replica sees only its own. Compare them in a "
             "keras.losses.Loss, which is given the global batch, or first collect them with "
-            f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}. Received: "
-            f"{operation.type} {operation.name!r} of inputs with the shapes {[tuple(each.shape) for each in operation.inputs]}."
+            f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}.",
+            operation=operation.type,
+            name=operation.name,
+            input_shapes=[tuple(each.shape) for each in operation.inputs],
         )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.framework import constant_op
 
+from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label
 
@@ -110,9 +111,9 @@ def replica_count(reading: Reading) -> int:
     return _track(reading.replicas, reading, reading.replicas)  # type: ignore[return-value]
 
 
-@functools.cache
-def _label_constants() -> None:
-    """Patches the function behind `tf.constant` and all conversions: `__tf_tensor__` is not told which dtype is preferred."""
+@patch("`__tf_tensor__` is not told which dtype is preferred.")
+def _label_constants(patch: Patch) -> None:
+    """Labels the number of replicas in the function behind `tf.constant` and all conversions."""
     original = constant_op._constant_impl
 
     @functools.wraps(original)
@@ -125,7 +126,7 @@ def _label_constants() -> None:
         label(tensor, Dependence(factor=value.factor))
         return tensor
 
-    constant_op._constant_impl = constant
+    patch.set(constant_op, "_constant_impl", constant)
     with contextlib.suppress(ImportError):
         import yaml
 

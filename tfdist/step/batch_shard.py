@@ -1,51 +1,49 @@
-"""What part of a batch a replica has."""
+"""A replica's shard of the global batch."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import tensorflow as tf
 
-from tfdist.comm.tensors import scale
+from tfdist.comm.tensors import Gradient, scale
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label, label_of
 
 _SMALL = 2**14
-"""Elements that are multiplied in less time than a condition takes."""
+"""Up to this many elements, a product is faster than a condition."""
 
 
 class BatchShard(int):
     """The number of replicas, in a step whose batch may not be divided evenly.
 
     Users who follow TensorFlow's guide divide a replica's mean loss by the number of replicas R, since gradients are summed. That
-    weights each row the same only if every replica has as many rows as any other. A replica with n of the batch's N rows must
-    divide by N/n instead: then the sum over replicas is the mean over the batch, and regularisation counts once.
+    weights samples equally only if all shards are equal. A replica with n of the batch's N samples must divide by N/n instead:
+    then the sum over replicas is the mean over the batch, and regularization counts once.
 
-    So it is R, but where a tensor with fractions is divided by it, or multiplied, it is N/n.
+    So it is R as an integer, and N/n when it is converted to a floating-point tensor.
 
     Attributes:
         share: n/N.
-        has_samples: Whether n is above 0: True where every batch has as many rows, else a tensor.
+        has_samples: Whether n is above 0: True if that is known statically, else a tensor.
     """
 
-    share: Any
-    has_samples: Any
+    share: tf.Tensor
+    has_samples: bool | tf.Tensor
 
     @classmethod
-    def make(cls, replicas: int, rows: Any, total_rows: Any) -> BatchShard:
-        part = cls.of_share(replicas, tf.math.divide_no_nan(tf.cast(rows, tf.float32), tf.cast(total_rows, tf.float32)))
-        label(part.share, Dependence(degree=1))
-        part.has_samples = bool(tf.get_static_value(rows)) or part.has_samples
-        return part
+    def create(cls, replicas: int, samples: tf.Tensor, total: tf.Tensor) -> BatchShard:
+        shard = cls.of_share(replicas, tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)))
+        label(shard.share, Dependence(degree=1))
+        shard.has_samples = bool(tf.get_static_value(samples)) or shard.has_samples
+        return shard
 
     @classmethod
-    def of_share(cls, replicas: int, share: Any) -> BatchShard:
-        part = cls(replicas)
-        part.share, part.has_samples = share, share > 0
-        return part
+    def of_share(cls, replicas: int, share: tf.Tensor) -> BatchShard:
+        shard = cls(replicas)
+        shard.share, shard.has_samples = share, share > 0
+        return shard
 
-    def __tf_tensor__(self, dtype: Any = None, name: str | None = None) -> Any:
-        dtype = tf.as_dtype(dtype or tf.float32)  # who divides a loss by it does not say of what type it must be
+    def __tf_tensor__(self, dtype: tf.DType | None = None, name: str | None = None) -> tf.Tensor:
+        dtype = tf.as_dtype(dtype or tf.float32)  # a division does not pass the dtype that it needs
         if not dtype.is_floating:
             return tf.constant(int(self), dtype)
         tensor = tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
@@ -53,15 +51,14 @@ class BatchShard(int):
         return tensor
 
 
-def zero_if_empty(gradient: Any, part: BatchShard) -> Any:
-    """A replica without rows has the gradient 0, or NaN where a layer took the mean of its rows."""
-    if part.has_samples is True or isinstance(gradient, tf.IndexedSlices) or not gradient.dtype.is_floating:
+def zero_if_empty(gradient: Gradient, shard: BatchShard) -> Gradient:
+    """Zeroes the gradient of a replica without samples, which is NaN where a layer took the mean of an empty shard."""
+    if shard.has_samples is True or isinstance(gradient, tf.IndexedSlices) or not gradient.dtype.is_floating:
         return gradient
     if tf.executing_eagerly():
-        return gradient if part.has_samples else tf.zeros_like(gradient)
+        return gradient if shard.has_samples else tf.zeros_like(gradient)
     if (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:
-        return scale(gradient, part.has_samples)
-    # A condition, not a product, for what is large: replicas without rows are rare.
-    # What `tf.cond` becomes when it runs, without two functions to trace for each of a model's gradients.
-    without, with_rows = tf.raw_ops.Switch(data=gradient, pred=part.has_samples)
-    return tf.raw_ops.Merge(inputs=[tf.raw_ops.ZerosLike(x=without), with_rows])[0]
+        return scale(gradient, shard.has_samples)
+    # What `tf.cond` is lowered to, without two functions to trace for each gradient. Replicas without samples are rare.
+    without, with_samples = tf.raw_ops.Switch(data=gradient, pred=shard.has_samples)
+    return tf.raw_ops.Merge(inputs=[tf.raw_ops.ZerosLike(x=without), with_samples])[0]

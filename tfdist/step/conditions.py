@@ -1,7 +1,7 @@
 """Collectives inside `tf.cond`, as of an optimizer that is applied in some steps only.
 
 Several replicas of a process are threads that must stop together at a collective, which they cannot do inside their own branches.
-A single replica needs nobody to stop for; but all ranks must take the same branch, or some would wait for ever.
+A single replica has no such limit, but all ranks must take the same branch, or some would wait forever.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.ops import cond_v2
 
+from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.corrector import Corrector
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, in_replica, step_context
 
-_thread = threading.local()
+_thread = threading.local()  # each replica traces in its own thread
 
 
 @dataclasses.dataclass(eq=False)
@@ -35,9 +36,9 @@ def _open() -> list[_Condition]:
     return vars(_thread).setdefault("conditions", [])
 
 
-@functools.cache
-def patch_cond() -> None:
-    """Patches what `tf.cond` calls in a graph, so that its predicate is known while its branches are traced."""
+@patch("The predicate of a `tf.cond` cannot be reached from its branches while they are traced.")
+def patch_cond(patch: Patch) -> None:
+    """Records the open conditions of each replica."""
     original = cond_v2.cond_v2
 
     @functools.wraps(original)
@@ -50,7 +51,7 @@ def patch_cond() -> None:
         finally:
             _open().pop()
 
-    cond_v2.cond_v2 = cond
+    patch.set(cond_v2, "cond_v2", cond)
 
 
 def agree_on_branches(step_graph: tf.Graph) -> bool:

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import is_jit_compiled
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss, wants_local
+from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist.compatibility import Feature, Features
 from tfdist.step.runner import runner_of
@@ -19,7 +19,7 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
     all_nested = list(nested(optimizer))
     in_use = {
         Feature.ACCUMULATION: accumulates(optimizer),
-        Feature.DGC: any(wants_local(each) and not accumulates(each) for each in all_nested),
+        Feature.DGC: any(getattr(each, "wants_local", False) and not hasattr(each, "accumulates") for each in all_nested),
         Feature.EMA: any(getattr(each, "use_ema", False) for each in all_nested),
         Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
         Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),

@@ -1,7 +1,7 @@
-"""What comes out of a step: what replicas return, and what they write for themselves."""
+"""The publish phase: reduces what replicas return, and their metrics and statistics."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import tensorflow as tf
 
@@ -14,16 +14,16 @@ AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
 _SUM = tf.VariableAggregation.SUM
 
 
-def mean_outputs(outputs: Any, context: StepContext, all_reduce: AllReduce) -> dict[str, Any]:
-    """The means over the batch of the losses that each replica returned for its rows, by name; called in a custom step.
+def mean_outputs(outputs: object, context: StepContext, all_reduce: AllReduce) -> dict[str, tf.Tensor]:
+    """The means over the global batch of the scalars that a custom step returned on each replica, by name.
 
-    Keras 2 would add them up, and Keras 3 would count each replica alike.
+    Keras 2 would add them up, and Keras 3 would weight all replicas equally.
     """
     if not isinstance(outputs, Mapping):
         return {}
-    alike = context.group.active_world.num_local  # what is no value of replicas is the same on all
+    num_local = context.group.active_world.num_local  # a value that is not distributed is the same on all
     plain = {name: value for name, value in outputs.items() if not isinstance(value, Mapping)}
-    copies = {name: list(map(_number, getattr(value, "values", [value] * alike))) for name, value in plain.items()}
+    copies = {name: list(map(_number, getattr(value, "values", [value] * num_local))) for name, value in plain.items()}
     scalars = {name: each for name, each in copies.items() if all(tf.is_tensor(v) and v.shape.rank == 0 for v in each)}
     numbers = {name: each for name, each in scalars.items() if each[0].dtype.is_floating or each[0].dtype.is_integer}
     if not numbers:
@@ -39,8 +39,8 @@ def mean_outputs(outputs: Any, context: StepContext, all_reduce: AllReduce) -> d
     return {name: total if each[0].dtype.is_floating else tf.cast(tf.round(total), each[0].dtype) for (name, each), total in totals}
 
 
-def _number(value: Any) -> Any:
-    """Keras 3 takes the loss of a batch that is known to have no rows for a vector; and its variables are no tensors."""
+def _number(value: tf.Tensor | tf.Variable) -> tf.Tensor:
+    """Keras 3 returns a vector as the loss of a statically empty batch, and its variables are not tensors."""
     value = tf.convert_to_tensor(unwrap(value)) if isinstance(getattr(value, "dtype", None), str) else value
     return tf.zeros([], value.dtype) if tf.is_tensor(value) and value.shape.num_elements() == 0 else value
 
@@ -61,8 +61,8 @@ def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tens
 
 
 def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -> None:
-    """Makes one value of what each replica wrote into its own copy of a variable: metrics are summed, statistics averaged."""
-    # What an optimizer updates too was changed for a moment only, as by sharpness-aware minimization.
+    """Reduces the variables that replicas wrote separately: metrics are summed, statistics averaged."""
+    # A variable that an optimizer also updates was only perturbed temporarily, as in sharpness-aware minimization.
     step.written |= {key: variable for key, variable in step.by_hand.items() if key not in step.reduced}
     written = [v for v in step.written.values() if context.group.active_world.has_peers or v.aggregation != _SUM]
     if not written:
@@ -77,12 +77,12 @@ def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -
                 copy.assign(value)
 
 
-def _sum_copies(variable: Any, context: StepContext) -> Any:
+def _sum_copies(variable: tf.Variable, context: StepContext) -> tf.Tensor:
     copies = [copy.read_value() for copy in variable.values]
     if variable.aggregation != _SUM:
         weights = context.shares()
-        if context.group.is_isolated:  # all of this rank may be without rows
+        if context.group.is_isolated:  # the whole rank may be without samples
             weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
-        # A replica without rows has nothing to say, and may say NaN.
+        # A replica without samples has weight 0, and may hold NaN.
         copies = [tf.math.multiply_no_nan(c, tf.cast(w, c.dtype)) for c, w in zip(copies, weights, strict=True)]
     return tf.add_n(copies)

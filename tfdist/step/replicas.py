@@ -1,16 +1,17 @@
-"""What a loss or a metric in one replica needs of the others."""
+"""Helpers for losses and metrics that run in a replica and need the global batch."""
+
+from __future__ import annotations
 
 import contextlib
 import math
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.keras_version import is_keras_module
+from tfdist._compat.keras_version import is_keras_module, keras
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis.functions import trace, why_not_per_sample
 from tfdist.dataflow.corrector import Corrector, current_corrector
@@ -18,8 +19,9 @@ from tfdist.errors import UsageError
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
-_thread = threading.local()
-_found: "weakref.WeakKeyDictionary[Any, str]" = weakref.WeakKeyDictionary()
+_thread = threading.local()  # each replica runs in its own thread
+# Cached for each loss object, which belongs to no strategy: tracing it again in every eager step would be slow.
+_reasons: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
 def in_replica() -> bool:
@@ -50,7 +52,7 @@ def corrector() -> Corrector | None:
 
 
 def is_alone() -> bool:
-    """Whether this code has all rows, and computes as one process does."""
+    """Whether this code has the global batch, and computes as one process does."""
     return getattr(_thread, "is_alone", False)
 
 
@@ -64,52 +66,52 @@ def as_one_process() -> Iterator[None]:
         _thread.is_alone = before
 
 
-def why_whole_batch(loss: Any, y_true: Any, y_pred: Any) -> str:
-    """Why a `keras.losses.Loss` must see all rows of a batch; "" if it gives a value for each row that depends on that row only.
+def why_whole_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
+    """Why a loss needs the global batch; "" if it returns one value per sample that depends on that sample only.
 
-    It is traced once more, for any number of rows, and what it does to them is looked at; of Keras's own, only what it returns.
+    It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only its output shape.
     """
-    if loss not in _found:
-        _found[loss] = _look(loss, y_true, y_pred)
-    return _found[loss]
+    if loss not in _reasons:
+        _reasons[loss] = _analyze(loss, y_true, y_pred)
+    return _reasons[loss]
 
 
-def _look(loss: Any, y_true: Any, y_pred: Any) -> str:
+def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
     try:
         function = trace(loss.call, tf.nest.map_structure(tf.type_spec_from_value, (y_true, y_pred)))
-    except Exception as error:  # it is the user's
-        return f"cannot be looked into ({type(error).__name__})"
+    except Exception as error:  # user code may raise anything
+        return f"cannot be analyzed ({type(error).__name__})"
     if any(tensor.shape.rank == 0 for tensor in function.graph.outputs):
         return "returns one number for a whole batch"
     modules = (type(loss).__module__, str(getattr(getattr(loss, "fn", None), "__module__", "keras.")))
     if not all(is_keras_module(module) for module in modules):
         return why_not_per_sample(function.graph)
-    return "compares rows" if compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
+    return "compares samples" if compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
 
 
-def compares_rows(loss: Any, rank: int | None) -> bool:
-    """Whether one of Keras's own compares rows with each other, or sums over them before it divides, as `Dice(axis=(0, 1, 2))`."""
+def compares_rows(loss: keras.losses.Loss, rank: int | None) -> bool:
+    """Whether a built-in loss compares samples, or sums over them before it divides, as `Dice(axis=(0, 1, 2))`."""
     axes = getattr(loss, "_fn_kwargs", {}).get("axis")
     axes = axes if isinstance(axes, list | tuple) else () if axes is None else (axes,)
     is_circle = getattr(getattr(loss, "fn", None), "__name__", "") == "circle"
     return is_circle or any(axis in (0, -(rank or math.inf)) for axis in axes)
 
 
-def of_whole_batch(function: Callable[..., Any], y_true: Any, y_pred: Any, sample_weight: Any) -> Any:
-    """Calls a loss in each replica, as one process does, with the rows of all in the order of the batch.
+def of_whole_batch(function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object) -> tf.Tensor:
+    """Calls a loss in each replica, as one process does, with the samples of all in the order of the batch.
 
     ```
-    L = loss(rows of all replicas)                          the same number on each replica
-    gradient of its own rows = dL / d(own rows) / share     since L is multiplied by the share, and gradients are summed
+    L = loss(samples of all replicas)                           the same number on each replica
+    gradient of its own samples = dL / d(own samples) / share   since L is multiplied by the share, and gradients are summed
     ```
 
-    What `Masking` made of the predictions goes with them.
+    The Keras mask of the predictions is gathered with them.
     """
     mask = getattr(y_pred, "_keras_mask", None)
     parts = tf.nest.flatten((y_true, y_pred, sample_weight, mask))
-    with_rows = [index for index, part in enumerate(parts) if tf.is_tensor(part) and part.shape.rank != 0]
-    for index, rows in zip(with_rows, _join([parts[index] for index in with_rows]), strict=True):
-        parts[index] = rows
+    batched = [index for index, part in enumerate(parts) if tf.is_tensor(part) and part.shape.rank != 0]
+    for index, samples in zip(batched, _all_gather([parts[index] for index in batched]), strict=True):
+        parts[index] = samples
     y_true, y_pred, sample_weight, mask = tf.nest.pack_sequence_as((y_true, y_pred, sample_weight, mask), parts)
     if mask is not None:
         y_pred._keras_mask = mask
@@ -117,8 +119,8 @@ def of_whole_batch(function: Callable[..., Any], y_true: Any, y_pred: Any, sampl
         return function(y_true, y_pred, sample_weight)
 
 
-def _join(own: list[Any]) -> list[Any]:
-    def join(distribution: Any, *values: Any) -> Any:
+def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
+    def join(distribution: tf.distribute.Strategy, *values: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
         """The samples of all replicas in the order of the batch, and where those of each local replica begin."""
         group, local = group_of(distribution), [list(getattr(value, "values", [value])) for value in values]
         counts = group.all_gather(tf.stack([tf.shape(copy, tf.int64)[0] for copy in local[0]]))
@@ -133,12 +135,12 @@ def _join(own: list[Any]) -> list[Any]:
     return [_with_gradient(*pair, start, share) if pair[0].dtype.is_floating else pair[1] for pair in zip(own, whole, strict=True)]
 
 
-def _with_gradient(own: Any, whole: Any, start: Any, share: Any) -> Any:
+def _with_gradient(own: tf.Tensor, whole: tf.Tensor, start: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
     @tf.custom_gradient
-    def joined(own: Any) -> Any:
-        def gradient(of_whole: Any) -> Any:
-            rows = of_whole[start : start + tf.shape(own, tf.int64)[0]]
-            return tf.math.divide_no_nan(rows, tf.cast(share, rows.dtype))
+    def joined(own: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
+        def gradient(of_whole: tf.Tensor) -> tf.Tensor:
+            samples = of_whole[start : start + tf.shape(own, tf.int64)[0]]
+            return tf.math.divide_no_nan(samples, tf.cast(share, samples.dtype))
 
         return tf.identity(whole), gradient
 

@@ -26,14 +26,13 @@ from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.store import StateStore
 from tfdist.step.analysis.replica import StepReplica
-from tfdist.step.analysis.replica_count_reads import Readings
+from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Component, Pairs, Recovery, SyncPolicy, Updater
 from tfdist.step.context import StepContext
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
-from tfdist.step.shapes import set_gradient_shapes
 from tfdist.step.step import Step
 
 _Result = TypeVar("_Result")
@@ -74,7 +73,7 @@ class StepRunner:
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
         self.group, self.options = group, options or StepOptions()
         self.context, self.inputs, self.state = StepContext(group), InputTracker(group), StateStore(group)
-        self.initial_values, self.replica_count_reads = InitialValues(group), Readings()
+        self.initial_values, self.replica_count_reads = InitialValues(group), ReplicaCountReads()
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
         self.recovery, self.sync, self.updater = Recovery(), SyncPolicy(), Updater()
@@ -156,7 +155,7 @@ class StepRunner:
             self.sync.record_samples(total if is_known else 1)
         step.samples, step.counts = (total, counts) if is_known else (None, None)
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
-            step.shards = [BatchShard.make(world.num_replicas, count, total) for count in counts]
+            step.shards = [BatchShard.create(world.num_replicas, count, total) for count in counts]
 
     # Exchange ----------------------------------------------------------------------------------------------------------------
 
@@ -167,7 +166,11 @@ class StepRunner:
             pairs: The gradients of each variable.
             to_owners: Whether each is needed only where `updater` updates its variable; other ranks may then get None.
         """
-        set_gradient_shapes(pairs)
+        # Buckets are laid out by static shapes, which TensorFlow cannot always infer, or infers differently on different ranks.
+        for gradient, variable in pairs:
+            for copy in gradient.values if isinstance(gradient, tf.distribute.DistributedValues) else (gradient,):
+                if isinstance(copy, tf.Tensor):
+                    copy.set_shape(variable.shape)
         if to_owners:
             return self.updater.reduce(pairs, self._reduce)
         step, variables = self.context.step, [variable for _, variable in pairs]
@@ -199,7 +202,7 @@ class StepRunner:
             totals, (sums,) = self.all_reduce([*local, *extra], may_compress=True), self.all_reduce([norms])
         else:
             *totals, sums = self.all_reduce([*local, *extra, norms], may_compress=True)
-        meter.learn(totals[: len(local)], sums, step.samples)
+        meter.update(totals[: len(local)], sums, step.samples)
         return totals
 
     def exchange_dense(self, gradients: Sequence[tf.Tensor], within: Subgroup | None = None) -> list[tf.Tensor]:

@@ -1,9 +1,8 @@
-"""One call of `Strategy.run`."""
+"""The state of one step."""
 
 import contextlib
 import zlib
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
@@ -14,24 +13,24 @@ from tfdist.step.batch_shard import BatchShard
 
 
 class Step:
-    """What one call of `Strategy.run` is for, and what it has done so far.
+    """The purpose and the progress of one call of `Strategy.run`.
 
     Attributes:
-        averages: Whether gradients are averaged over the rows of replicas, and not summed.
-        is_of_keras: Whether a method of a model does it, and no loop of the user's.
+        averages: Whether gradients are averaged over the samples of the replicas, and not summed.
+        is_of_keras: Whether a Keras method runs it, and not a custom training loop.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
-        has_read_sizes: Whether the user's code may have made constants of it, or of the batch's values.
-        merges_slices: Whether the slices of an embedding's gradient that have the same index may be added up.
-        branched: The local replicas in which Python has chosen a path by the local batch, eagerly.
+        has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
+        merges_slices: Whether duplicate indices of a sparse gradient may be summed.
+        branched: The local replicas in which eager Python code has branched on the local batch.
         losses: What tapes have differentiated, in a step that is not analyzed.
-        first_reduced: The first of the variables whose gradients were summed last.
-        reduced: The ids of all variables whose gradients were summed.
-        by_hand: Trainable variables into which replicas wrote something of their own rows, by id.
-        reducer_state: What compression keeps of them.
+        first_reduced: The first variable of the last gradient exchange.
+        reduced: The ids of all variables whose gradients were reduced.
+        by_hand: Trainable variables to which replicas assigned values that depend on their samples, by id.
+        reducer_state: The compression residuals of the last exchange.
     """
 
-    def __init__(self, fn: Any, *, averages: bool) -> None:
+    def __init__(self, fn: Callable[..., object], *, averages: bool) -> None:
         call, name = current_call(), getattr(fn, "__name__", type(fn).__name__)
         self._purpose, self.averages = f"{call.method}: {name}" if call else f"run {name}", averages
         self.is_of_keras = call is not None
@@ -42,25 +41,25 @@ class Step:
         self.restart()
 
     def restart(self) -> None:
-        """Forgets what was done so far, to begin in the current graph."""
-        self._sums: list[str] = []
-        self._of_sums = ""
+        """Discards the progress, to start in the current graph."""
+        self._shapes: list[str] = []
+        self._description = self._purpose
         self.num_reductions = 0
-        self.first_reduced: Any = None
+        self.first_reduced: tf.Variable | None = None
         self.reduced: set[int] = set()
-        self.by_hand: dict[int, Any] = {}
+        self.by_hand: dict[int, tf.Variable] = {}
         self.reducer_state: ReducerState | None = None
         self.shards: list[BatchShard] | None = None
-        self.counts: list[Any] | None = None
-        self.samples: Any = None
+        self.counts: list[tf.Tensor] | None = None
+        self.samples: tf.Tensor | None = None
         self.branched: set[int] = set()
         self.losses: list[tf.Tensor] = []
-        self.written: dict[int, Any] = {}
+        self.written: dict[int, tf.Variable] = {}
         self.graph = tf.compat.v1.get_default_graph()
 
     @contextlib.contextmanager
-    def having(self, **attributes: Any) -> Iterator[None]:
-        """In here the step has other attributes."""
+    def having(self, **attributes: object) -> Iterator[None]:
+        """Overrides attributes temporarily."""
         before = {name: getattr(self, name) for name in attributes}
         vars(self).update(attributes)
         try:
@@ -75,12 +74,13 @@ class Step:
             graph = graph.outer_graph
         return graph is self.graph
 
-    def record_reduction(self, sums: list[Any]) -> None:
+    def record_reduction(self, values: list[tf.Tensor]) -> None:
         self.num_reductions += 1
-        self._sums += [f"{value.shape} {value.dtype.name}" for value in sums]
-        shapes = ", ".join(self._sums)
-        self._of_sums = f", which sums {len(self._sums)} tensors ({shapes[:80]}..., {zlib.crc32(shapes.encode()):08x})"
+        self._shapes += [f"{value.shape} {value.dtype.name}" for value in values]
+        shapes = ", ".join(self._shapes)
+        checksum = zlib.crc32(shapes.encode())
+        self._description = f"{self._purpose}, which reduces {len(self._shapes)} tensors ({shapes[:80]}..., {checksum:08x})"
 
     def describe(self) -> str:
-        """What the ranks must all be about to do; asked for in each step."""
-        return self._purpose + self._of_sums
+        """The purpose that each step's barrier compares between ranks."""
+        return self._description

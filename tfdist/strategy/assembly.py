@@ -97,9 +97,7 @@ def assemble(options: Options) -> Assembly:
     control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic)
     prepare_devices(backend, options.devices)
     features = options.features(backend)
-    check_compatible(
-        {**features, Feature.BACKGROUND_SYNC: None}
-    )  # which is checked when it is known whether anything is compressed
+    check_compatible({**features, Feature.BACKGROUND_SYNC: None})  # that depends on the topology: see below
     if backend.is_elastic:
         control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
     if control.rank == 0 and name_stack(versions()) == "newer":
@@ -111,11 +109,12 @@ def assemble(options: Options) -> Assembly:
 
     topology, sync = devices.topology, options.sync
     reducers = create_reducers(communicator, devices, options.algorithm, options.compression)
-    check_compatible({**features, Feature.COMPRESSION: reducers.compresses and options.compression})
     # Federated clients are simulated in one process too.
     if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
-        notice(_log, "One process has nobody to exchange with: sync=%s does nothing.", type(sync).__name__)
+        notice(_log, "There is only one process: sync=%s does nothing.", type(sync).__name__)
         sync = None
+    if sync is not None:
+        check_compatible({**features, Feature.COMPRESSION: reducers.compresses and options.compression})
     groups = shard_groups(topology, options.shard_optimizer)
     to_owners = create_owner_reducer(backend, topology, groups) if groups else None
     small = SmallReducer(backend)

@@ -1,94 +1,69 @@
-"""What a strategy refuses before anything is trained."""
+"""Checks that a strategy runs before training starts."""
+
+from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_compiled_outside, is_trained_on
+from tfdist._compat.keras_version import keras
 from tfdist.cluster.topology import Topology
-from tfdist.errors import RankMismatchError
+from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
 _KNOWN = np.arange(1, 8, dtype=np.float32)
 _TIMES = (1, 2000)
 
 
-def check_same_devices(topology: Topology) -> None:
-    """Refuses ranks with different numbers of devices."""
-    if len(set(topology.devices)) > 1:
-        counts = ", ".join(f"{count} on rank {rank}" for rank, count in enumerate(topology.devices))
-        raise ValueError(
-            "Every rank must hold the same number of devices, so that each has the same part of a batch. Received: " + counts + "."
-        )
-
-
 def check_same_kind(have_gpus: Sequence[int]) -> None:
-    """Refuses ranks of which some see GPUs and some do not."""
+    """Refuses a job in which only some ranks see GPUs."""
     if len(set(have_gpus)) > 1:
-        ranks = ", ".join(str(rank) for rank, has in enumerate(have_gpus) if not has)
-        raise ValueError(
-            "Every rank must see GPUs, or none: look for the driver, and for what gives GPUs to a container. Received: no GPU on "
-            f"rank {ranks}."
-        )
+        message = "Every rank must see GPUs, or none: check the driver, and that containers are given the GPUs."
+        raise UnsupportedError(message, ranks_without_gpu=[rank for rank, has in enumerate(have_gpus) if not has])
 
 
-def check_call(call: Call, element_spec: Any, batch_size: int | None, topology: Topology) -> None:
-    """Refuses what would train or count otherwise than one process, and batches with fewer rows than there are replicas."""
-    if is_horovod_optimizer(getattr(call.model, "optimizer", None)):
-        raise ValueError(
-            "Give `compile` the plain optimizer: the strategy sums the gradients, and Horovod's DistributedOptimizer would sum "
-            "them once more (Keras 2) or not at all (Keras 3). Received: an optimizer made by Horovod's DistributedOptimizer."
+def check_call(call: Call, element_spec: object, batch_size: int | None, topology: Topology) -> None:
+    """Refuses a model or dataset that would give other results than in one process."""
+    model, replicas = call.model, topology.num_replicas
+    if is_horovod_optimizer(getattr(model, "optimizer", None)):
+        raise UnsupportedError(
+            "Give `compile` the plain optimizer: the strategy all-reduces the gradients, and Horovod's DistributedOptimizer would "
+            "do so once more (Keras 2) or not at all (Keras 3).",
+            optimizer=type(model.optimizer).__name__,
         )
-    if topology.num_replicas > 1 and not call.method.startswith("predict") and is_compiled_outside(call.model):
-        raise ValueError(
-            "Call `compile` within `strategy.scope()`, where the model is made: only there is the loss, which callbacks go by, "
-            "counted over all replicas. Received: a model that was compiled outside of the scope."
-        )
-    if topology.num_replicas > 1:
-        _check_batched(call.model, element_spec)
-        _check_stateless(call.model)
-    # Rows to validate on come later; there, replicas may be without any.
-    if is_trained_on(call) and batch_size is not None and batch_size < topology.num_replicas:
-        raise ValueError(
-            "The batch size is that of all replicas together, so it must be at least their number. Received: "
-            f"batch size={batch_size}, replicas={topology.num_replicas} ({topology})."
-        )
+    if replicas > 1:
+        if not call.method.startswith("predict") and is_compiled_outside(model):
+            message = "Call `compile` within `strategy.scope()`: otherwise the logged loss is not reduced over the replicas."
+            raise UnsupportedError(message, compiled_outside_scope=model.name)
+        _check_batched(model, element_spec)
+        _check_stateless(model)
+    # In validation, replicas may be without samples.
+    if is_trained_on(call) and batch_size is not None and batch_size < replicas:
+        message = f"The batch size is global, so it must be at least the number of replicas ({topology})."
+        raise UnsupportedError(message, batch_size=batch_size, replicas=replicas)
 
 
-def _check_stateless(model: Any) -> None:
+def _check_stateless(model: keras.Model) -> None:
     for layer in model._flatten_layers():
         if getattr(layer, "stateful", False) and hasattr(layer, "cell"):
-            raise ValueError(
-                "A recurrent layer with stateful=True goes on with row i of a batch where that of the last one ended, and replicas "
-                f"have some rows each: train it on one process and one device. Received: {layer.name!r}."
-            )
+            message = "A recurrent layer with stateful=True has a state for each sample of the whole batch: train it on one device."
+            raise UnsupportedError(message, layer=layer.name)
 
 
-def _check_batched(model: Any, element_spec: Any) -> None:
-    """Refuses a dataset of single examples, whose numbers would be divided as if they were rows."""
+def _check_batched(model: keras.Model, element_spec: object) -> None:
+    """Refuses a dataset of single samples, whose first axis would be sharded as if it were the batch axis."""
     inputs, x = getattr(model, "inputs", None) or [], element_spec[0] if isinstance(element_spec, tuple) else element_spec
     if len(inputs) == 1 and isinstance(x, tf.TensorSpec) and x.shape.is_fully_defined() and x.shape == inputs[0].shape[1:]:
-        raise ValueError(
-            "A dataset must be batched before it is trained on by several replicas: dataset.batch(global_batch_size). Received: "
-            f"elements of the shape {x.shape}, which is that of one of the model's rows."
-        )
+        message = "A dataset must be batched, but its elements have the shape of one sample: use dataset.batch(global_batch_size)."
+        raise UnsupportedError(message, element_shape=tuple(x.shape))
 
 
-def check_shuffle(is_unseeded: bool) -> None:
-    """Refuses a dataset that each rank shuffles in another way."""
-    if is_unseeded:
-        raise ValueError(
-            "Each rank takes its rows of each batch, so all must shuffle alike; this one was shuffled without a seed before "
-            "the strategy was made. Make the strategy first, or use shuffle(..., seed=1). Received: a shuffle without a seed."
-        )
+def check_reduction(strategy: tf.distribute.Strategy) -> None:
+    """All-reduces a known gradient by both paths that optimizers use, for small and for large tensors."""
 
-
-def check_reduction(strategy: Any) -> None:
-    """Sums a known gradient by the paths that optimizers use: one for few numbers, one for many."""
-
-    def known() -> Any:
+    def known() -> list[tf.Tensor]:
         context = tf.distribute.get_replica_context()
         factor = tf.cast(context.replica_id_in_sync_group + 1, tf.float32)
         return [context.all_reduce(tf.distribute.ReduceOp.SUM, factor * tf.tile(_KNOWN, [times])) for times in _TIMES]
@@ -101,7 +76,5 @@ def check_reduction(strategy: Any) -> None:
     received = [each for total in reduction() for each in strategy.experimental_local_results(total)]
     for rows in (np.reshape(each, [-1, len(_KNOWN)]) for each in received):
         if not (rows == expected).all():
-            raise RankMismatchError(
-                f"A known gradient must come out of the sum over {replicas} replicas as {expected}; this engine does not add "
-                f"rightly. Received: {rows[(rows != expected).any(1)][0]} on rank {strategy.rank} of {strategy}."
-            )
+            message = f"A known gradient must come out of the all-reduce as {expected}: the backend is faulty in {strategy}."
+            raise RankMismatchError(message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank)

@@ -1,4 +1,4 @@
-"""Which devices are this process's, and how GPUs of several processes are connected."""
+"""Device assignment: the devices of each rank, and TensorFlow's connection between the GPUs of several processes."""
 
 import os
 import zlib
@@ -17,29 +17,28 @@ from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.coordinator import Coordinator
+from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
-from tfdist.strategy.checks import check_same_devices, check_same_kind
+from tfdist.strategy.checks import check_same_kind
 
 _LEADER = "/job:worker/replica:0/task:0"
 
 
 class Devices(NamedTuple):
-    """What a job trains on."""
+    """The devices of a job; `own` are this process's, and `replicas` those of them that hold a whole model."""
 
     own: list[str]
-    """Those of this process."""
     replicas: list[str]
-    """Those of them that have a whole model each."""
     topology: Topology
-    gpus_are_apart: bool
+    gpus_are_connected: bool
     """Whether TensorFlow has connected the GPUs of all processes."""
 
 
 def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
-    """Does what `find_own_devices` would do too late, where messages start TensorFlow.
+    """Assigns GPUs early, for backends whose first message initializes TensorFlow.
 
-    Each process takes GPUs by its place on its host, as scripts for Horovod do, unless its launcher has given it some: then it sees
-    fewer than there are processes.
+    Each process takes GPUs by its local rank, as scripts for Horovod do, unless its launcher has assigned some: then it sees fewer
+    than there are processes.
     """
     if backend.place_on_host is None:
         return
@@ -51,22 +50,23 @@ def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
 
 
 def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool) -> Devices:
-    """Finds the devices of all ranks, which must be alike; of pipelines, only the first one of a process counts as a replica."""
+    """Finds the devices of all ranks, which must match; in a pipeline, only a process's first device counts as a replica."""
     hosts = connected.control.all_gather_host_names()
-    gpus_are_apart = are_gpus_apart(connected.backend)
-    check_same_kind(coordinator.gather("look for GPUs", int(gpus_are_apart)))
-    own = find_own_devices(connected, hosts, devices, gpus_are_apart)
+    gpus_are_connected = are_gpus_apart(connected.backend)
+    check_same_kind(coordinator.gather("look for GPUs", int(gpus_are_connected)))
+    own = find_own_devices(connected, hosts, devices, gpus_are_connected)
     replicas = own[:1] if pipelined else own
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
-    check_same_devices(topology)
-    return Devices(own, replicas, topology, gpus_are_apart)
+    if len(set(topology.devices)) > 1:
+        raise UnsupportedError("Every rank must have the same number of devices.", devices_by_rank=topology.devices)
+    return Devices(own, replicas, topology, gpus_are_connected)
 
 
 def find_own_devices(connected: Communicator, hosts: tuple[str, ...], devices: list[str] | None, connects: bool) -> list[str]:
-    """This process's devices: those that the user named, or its share of the GPUs that it sees as others of its host do."""
+    """This process's devices: those that the user named, or its share of the GPUs that it has in common with others on its host."""
     control, backend = connected
     prepare_tensorflow(hosts.count(hosts[control.rank]))
-    # Whoever gives each process GPUs of its own, as Ray does, says so by this variable.
+    # Launchers that assign GPUs to each process, such as Ray, set this variable.
     visible = control.all_gather_array(np.array([zlib.crc32(os.environ.get("CUDA_VISIBLE_DEVICES", "").encode())]))
     places = list(zip(hosts, visible, strict=True))
     sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
@@ -78,7 +78,7 @@ def find_own_devices(connected: Communicator, hosts: tuple[str, ...], devices: l
 
 
 def are_gpus_apart(backend: Backend) -> bool:
-    """Whether there are GPUs that TensorFlow should connect, since the engine would copy gradients to the host."""
+    """Whether there are GPUs that TensorFlow should connect, since the backend would copy gradients to the host."""
     return bool(backend.hosts) and bool(tf.config.list_physical_devices("GPU"))
 
 
@@ -88,20 +88,18 @@ def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
     if here._collective_ops_server_def is not None:
         return
     if here._context_handle is not None:
-        raise RuntimeError(
-            "TensorFlow connects GPUs only before it begins to work: make the strategy right after the imports, above the first "
-            f"tensor, dataset and model. Received on rank {control.rank}: TensorFlow at work."
-        )
+        message = "TensorFlow has started, and cannot connect GPUs now: create the strategy before any tensor, dataset or model."
+        raise UsageError(message, rank=control.rank)
     ports = control.all_gather_array(np.array([free_ports(len(hosts))]))
-    # The first rank of a host chooses for all that are there, or two might choose the same.
+    # The first rank of a host chooses for all ranks there, so that no two choose the same port.
     chosen = [ports[hosts.index(host)][hosts[:rank].count(host)] for rank, host in enumerate(hosts)]
     cluster = tf.train.ClusterSpec({"worker": [f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True)]})
     here.configure_collective_ops(
         collective_leader=_LEADER,
         device_filters=(f"/job:worker/task:{control.rank}",),
-        scoped_allocator_enabled_ops=(),  # it would join buckets that come one after the other
+        scoped_allocator_enabled_ops=(),  # it would merge consecutive buckets
     )
-    # The service ends all processes when one dies within a sum.
+    # The service ends all processes when one dies within a collective.
     job = context.coordination_config_pb2.CoordinatedJob(name="worker", num_tasks=control.size)
     here.configure_coordination_service(service_type="standalone", service_leader=_LEADER, coordinated_jobs=[job])
     here.enable_collective_ops(

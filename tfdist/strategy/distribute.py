@@ -7,20 +7,21 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist.strategy import HierarchicalStrategy
+from tfdist._compat.patches import Patch, patch
+from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 
 def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
-    """Distributes all Keras models that the program makes from here on.
+    """Distributes all Keras models that the program creates from here on.
 
-    Write it above the line that makes the model, and above the dataset. No scope is needed, and nothing else changes: `fit`,
+    Write it above the line that creates the model, and above the dataset. No scope is needed, and nothing else changes: `fit`,
     `evaluate` and `predict` print on rank 0 only, unless they are told otherwise.
 
-    The same call again, as when a cell of a notebook is run twice, returns the same strategy. To go back to one process's own
-    training, call `tf.distribute.experimental_set_strategy(None)`. It is for the thread that calls it, as all that is TensorFlow's.
+    The same call again, as when a cell of a notebook is run twice, returns the same strategy. To return to single-process
+    training, call `tf.distribute.experimental_set_strategy(None)`. Like all strategy state, it applies to the calling thread.
 
     Args:
-        *args: What `HierarchicalStrategy` takes.
+        *args: The arguments of `HierarchicalStrategy`.
         **kwargs: The same.
 
     Returns:
@@ -41,21 +42,20 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     current = tf.distribute.get_strategy()
     if getattr(current, "distributes_with", None) == (args, kwargs):
         return current
-    # What the new strategy makes for itself must not belong to the one before.
+    # The new strategy's own variables must not belong to the previous one.
     tf.distribute.experimental_set_strategy(None)
     strategy = HierarchicalStrategy(*args, **kwargs)
     strategy.distributes_with = (args, kwargs)
     tf.distribute.experimental_set_strategy(strategy)
     if threading.current_thread() is not threading.main_thread():
-        # TensorFlow would close the scope after the thread has ended, and fail: the scope lives for ever.
+        # TensorFlow would close the scope after the thread has ended, and fail: so the scope is never freed.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(tf.compat.v1.get_default_graph()._global_distribute_strategy_scope))
-    _stay_after_clear_session()
+    _patch_reset_graph()
     return strategy
 
 
-@functools.cache
-def _stay_after_clear_session() -> None:
-    """Sets the strategy again where Keras's `clear_session` begins a new graph, with which TensorFlow forgets it."""
+@patch("Keras's `clear_session` starts a new graph, with which TensorFlow forgets the global strategy.")
+def _patch_reset_graph(patch: Patch) -> None:
     reset = tf.compat.v1.reset_default_graph
 
     @functools.wraps(reset)
@@ -66,4 +66,4 @@ def _stay_after_clear_session() -> None:
             tf.distribute.experimental_set_strategy(current)
 
     for module in (tf.compat.v1, tf.compat.v2.compat.v1):  # Keras 3 finds it in the first, Keras 2 in the second
-        module.reset_default_graph = reset_and_set_again
+        patch.set(module, "reset_default_graph", reset_and_set_again)

@@ -1,15 +1,16 @@
-"""What the user holds."""
+"""The public distribution strategy."""
+
+from __future__ import annotations
 
 import contextlib
-import logging
 import os
-from collections.abc import Iterator
-from typing import Any, Literal
+from collections.abc import Callable, Iterator
+from typing import Literal, TypeAlias
 
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import choice
+from tfdist._compat.keras_version import choice, keras
 from tfdist._compat.layers import finalize_layers
 from tfdist._compat.unsupported import check_backend, check_keras_package
 from tfdist._compat.variables import optimizer_variables, training_variables_of
@@ -23,49 +24,54 @@ from tfdist.integration.fit.logs import global_metrics
 from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
+from tfdist.step.analysis.tracing import Batch
+from tfdist.step.runner import Keywords
 from tfdist.strategy.assembly import assemble, Options
 from tfdist.strategy.preflight import Preflight
 from tfdist.sync.base import Sync
 
-_log = logging.getLogger(__name__)
+RunOptions: TypeAlias = tf.distribute.RunOptions | None
+InputOptions: TypeAlias = tf.distribute.InputOptions | None
+DatasetFn: TypeAlias = Callable[[tf.distribute.InputContext], tf.data.Dataset]
+DistributedDataset: TypeAlias = tf.distribute.DistributedDataset
 
 
 class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
-    """Trains a Keras model on all devices of all processes of a job, each with a part of every batch.
+    """Trains a Keras model on all devices of all processes of a job, each with a shard of every batch.
 
     ```
-    gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's rows ) )
+    gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's samples ) )
     ```
 
     Weights after a step are those that one process would have after the same global batch. The batch size given to a dataset, or
-    to `fit`, is the global one; it is divided among the replicas, as evenly as it can be, and each row has the same weight.
+    to `fit`, is the global one; it is divided among the replicas, as evenly as it can be, and each sample has the same weight.
 
     Args:
         devices: This process's devices, such as `["GPU:0", "GPU:1"]`. Defaults to its share of the host's GPUs, or, without
             GPUs, all logical CPUs.
-        communicator: "local", "horovod", "mpi", "tensorflow", or "auto" to go by what started the process; or a `ClusterResolver`.
+        communicator: The backend: "local", "horovod", "mpi", "tcp", "auto" to follow the launcher, or a `ClusterResolver`.
             Defaults to `"auto"`.
         fusion_bytes: Gradients are sent together up to this size, in bytes, or an eighth of all; 0 sends each alone. Defaults to
             16 MiB.
-        compression: How gradients are made smaller between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
-            with settings of your own, or not at all. Defaults to `None`.
-        algorithm: How ranks sum: "engine" is the engine's own; over MPI also "ring", "halving_doubling", "binary_blocks",
+        compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
+            with custom settings, or not at all. Defaults to `None`.
+        algorithm: The all-reduce: "engine" is the backend's own; over MPI also "ring", "halving_doubling", "binary_blocks",
             "hierarchical", "hierarchical_master", "hybrid"; "auto" is the fastest by prediction. Defaults to `"auto"`.
-        pipelined: For a `PipelineModel`, whose stages are devices: over how many ranks each pipeline goes; `True` for 1. Defaults
+        pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline spans; `True` for 1. Defaults
             to `False`: each device is a replica.
-        check_input: What ranks compare of the data that they read: "auto" the start of each row, "every" all of each row, "first"
+        check_input: What ranks compare of the data that they read: "auto" the start of each sample, "every" all of it, "first"
             the first batch only, "off" nothing. Defaults to `"auto"`.
-        sync: When ranks exchange in `fit`, if not in every step: one of `tfdist.sync`. Defaults to `None`.
-        elastic: Whether `fit` goes on without a rank that is lost. Defaults to what `tfdist run --min-np` says.
-        shard_optimizer: Whether `fit` updates each variable on one rank, which alone keeps its slots; "hosts" for one rank of each
-            host. Defaults to `False`.
+        sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults to `None`.
+        elastic: Whether `fit` continues after a rank is lost. Defaults to what `tfdist run --min-np` says.
+        shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its optimizer state; "hosts" for one
+            rank of each host. Defaults to `False`.
         loss_reduction: What the loss of a custom `train_step` is to a replica's samples. "auto" finds that out from what the step
             computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
             adds them up; both turn that analysis off. Defaults to `"auto"`.
 
     Raises:
-        ValueError: If an argument is not one of those known, a device does not exist or is given twice.
-        RuntimeError: If the process was started as one of several and no engine reaches the others.
+        InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is given twice.
+        LaunchError: If the process was started as one of several and no backend reaches the others.
 
     Example:
         >>> strategy = HierarchicalStrategy()
@@ -99,10 +105,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self._devices, self._pipelined = found.own, options.pipelined
         self.check_input, self.loss_reduction = check_input, loss_reduction
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
-        self._final_results: dict[int, Any] = {}
+        self._final_results: dict[int, tf.Tensor] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
-        # The parent class is there for Keras, which by it averages metrics over processes; its own constructor would start
-        # TensorFlow's cluster.
+        # The parent class makes Keras average metrics over processes; its constructor would start TensorFlow's cluster.
         tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, found.replicas, runner))
         choice.when_chosen(patch_keras)
 
@@ -111,8 +116,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return self.extended.group.active_world
 
     @property
-    def cluster_resolver(self) -> Any:
-        """What says which worker this is, for scripts that ask; None where no TF_CONFIG is set and none was given."""
+    def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver | None:
+        """The cluster resolver, for scripts that read their task from it; None if no TF_CONFIG is set and none was given."""
         if self._cluster_resolver is None and os.environ.get("TF_CONFIG"):
             self._cluster_resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         return self._cluster_resolver
@@ -144,7 +149,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def pipelined(self) -> int:
-        """Over how many ranks each pipeline goes; 0 if there are none."""
+        """How many ranks each pipeline spans; 0 if there are none."""
         return self._pipelined
 
     @property
@@ -161,7 +166,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def chief_first(self) -> Iterator[None]:
         """Lets rank 0 do something before all others, then one rank of each other host, such as to download and unpack data.
 
-        So nobody sees half of it, whether hosts share a disk or not. Call it on all ranks; what is there already must be left out.
+        No rank sees partial results, whether hosts share a disk or not. Call it on all ranks, and skip work that is already done.
         Processes that join an elastic job later do not wait for each other.
 
         Example:
@@ -171,20 +176,20 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """
         turn = self.topology.turn(self.rank)
         for _ in range(turn):
-            self._coordinator.barrier("do something after others")
+            self._coordinator.barrier("take turns in chief_first")
         yield
         for _ in range(2 - turn):
-            self._coordinator.barrier("do something after others")
+            self._coordinator.barrier("take turns in chief_first")
 
-    def broadcast(self, model: Any, *optimizers: Any) -> None:
+    def broadcast(self, model: keras.Model, *optimizers: keras.optimizers.Optimizer) -> None:
         """Gives every rank the weights, and the optimizers' states, that rank 0 has now.
 
-        Call it on all ranks before a loop of your own, after rank 0 alone has loaded a checkpoint; `fit` does so by itself.
+        Call it on all ranks before a custom training loop, after rank 0 alone has loaded a checkpoint; `fit` does so by itself.
 
         Args:
             model: A Keras model that was built, in this strategy's scope, on every rank.
-            *optimizers: Those that train it besides the one that it was compiled with, as in a loop of your own. If one trains
-                other models too, and with Keras 2, call its `build` on all ranks first.
+            *optimizers: Its optimizers besides the compiled one, as in a custom training loop. If one trains other models too,
+                and with Keras 2, call its `build` on all ranks first.
 
         Example:
             >>> strategy = HierarchicalStrategy()
@@ -194,7 +199,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> strategy.broadcast(model, optimizer)
         """
         for optimizer in filter(None, (getattr(model, "optimizer", None), *optimizers)):
-            if not getattr(optimizer, "built", True) and model.trainable_variables:  # else the first step makes them
+            if not getattr(optimizer, "built", True) and model.trainable_variables:  # else the first step creates them
                 adopt(optimizer, self)
                 with self.scope():
                     optimizer.build(model.trainable_variables)
@@ -202,14 +207,14 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
         finalize_layers(model)
 
-    def run(self, fn: Any, args: Any = (), kwargs: Any = None, options: Any = None) -> Any:
+    def run(self, fn: Callable[..., object], args: Batch = (), kwargs: Keywords = None, options: RunOptions = None) -> object:
         """Runs `fn` on every replica; see `tf.distribute.Strategy.run`."""
         # A user's `if` and `for` over tensors are converted, as TensorFlow does it; our own code is not.
         status = tf.__internal__.autograph.control_status_ctx()
         return self._run(tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False), args, kwargs, options)
 
     @tf.autograph.experimental.do_not_convert
-    def _run(self, fn: Any, args: Any, kwargs: Any, options: Any) -> Any:
+    def _run(self, fn: Callable[..., object], args: Batch, kwargs: Keywords, options: RunOptions) -> object:
         check_keras_package()
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
@@ -217,12 +222,12 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         final = {**self.extended.means, **global_metrics(current_call(), outputs, self.extended.means)}
         if final:
             outputs = {**outputs, **final}
-            # Keras will now ask for the mean, or the sum, over the ranks of what is the same on all.
+            # Keras will now reduce these over the ranks, although they are global already.
             self._final_results = {id(value): value for value in tf.nest.flatten(final)}
         return outputs
 
     @tf.autograph.experimental.do_not_convert
-    def reduce(self, reduce_op: Any, value: Any, axis: Any) -> Any:
+    def reduce(self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None) -> tf.Tensor:
         """Reduces `value` over all replicas; see `tf.distribute.Strategy.reduce`."""
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.reduce(reduce_op, part, axis), value)
@@ -235,14 +240,14 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return super().reduce(reduce_op, value, axis)
 
     @tf.autograph.experimental.do_not_convert
-    def gather(self, value: Any, axis: int) -> Any:
-        """Puts the values of all replicas behind each other; see `tf.distribute.Strategy.gather`."""
+    def gather(self, value: object, axis: int) -> tf.Tensor:
+        """Concatenates the values of all replicas; see `tf.distribute.Strategy.gather`."""
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.gather(part, axis), value)
         return super().gather(value, axis)
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
-        """Says, for each transformation of a dataset, whether each rank does it for all rows or for its own only.
+        """Says, for each transformation of a dataset, whether each rank applies it to all samples or only to its own.
 
         Example:
             >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))
@@ -253,12 +258,12 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """
         return explain_dataset(dataset, self._world)
 
-    def experimental_distribute_dataset(self, dataset: Any, options: Any = None) -> Any:
-        """Divides each batch of a dataset among the replicas; see `tf.distribute.Strategy.experimental_distribute_dataset`."""
+    def experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: InputOptions = None) -> DistributedDataset:
+        """Shards each batch of a dataset over the replicas; see `tf.distribute.Strategy.experimental_distribute_dataset`."""
         self.preflight.before_dataset(dataset)
         return super().experimental_distribute_dataset(dataset, options)
 
-    def distribute_datasets_from_function(self, dataset_fn: Any, options: Any = None) -> Any:
+    def distribute_datasets_from_function(self, dataset_fn: DatasetFn, options: InputOptions = None) -> DistributedDataset:
         """Feeds the replicas of each process from its own dataset; see `tf.distribute.Strategy`."""
         self.preflight.before_dataset(None)
         return super().distribute_datasets_from_function(dataset_fn, options)

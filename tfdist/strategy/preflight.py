@@ -1,4 +1,4 @@
-"""What comes before a model runs on several replicas."""
+"""Preflight: the checks and broadcasts before and after a Keras method."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.chain import static_batch_size, unseeded_shuffle
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.settings import call_settings, lasting_settings
 from tfdist.integration.optimizers.adoption import adopt, make_replica_safe
 from tfdist.state.seeds import share_seeds
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import callback_features, model_features, optimizer_features
 from tfdist.step.runner import StepRunner
-from tfdist.strategy.checks import check_call, check_reduction, check_shuffle
+from tfdist.strategy.checks import check_call, check_reduction
 
 
 class Preflight:
-    """Refuses what would go wrong without a word, and lets all ranks of a strategy with these settings begin alike."""
+    """Refuses what would silently train wrongly, and starts all ranks from the same state."""
 
     def __init__(
         self, strategy: tf.distribute.Strategy, runner: StepRunner, coordinator: Coordinator, settings: dict[str, object]
@@ -72,13 +73,18 @@ class Preflight:
         if runner.recovery.is_prepared() or self._strategy.size == 1:
             self._reduction_checked = True  # workers that join later do not take part in it
             return
-        check_shuffle(dataset is not None and unseeded_shuffle(dataset))
+        if dataset is not None and unseeded_shuffle(dataset):
+            raise UnsupportedError(
+                "All ranks must shuffle alike, but this dataset was shuffled without a seed before the strategy was created. "
+                "Create the strategy first, or use shuffle(..., seed=1).",
+                seed=None,
+            )
         if call is not None:
             settings |= call_settings(call)
             if dataset is None or runner.sync.has_client_data or is_per_rank(call.arguments.get("x")):
                 settings[call.method].pop("class_weight", None)  # each rank may have counted the classes of its own samples
             if not self._are_optimizers_alike(call):
-                settings["optimizer"].pop("learning_rate", None)  # that of rank 0 is taken, with all else that it has loaded
+                settings["optimizer"].pop("learning_rate", None)  # rank 0 broadcasts it, with the rest of its state
         self._coordinator.compare(call.method if call else "training", settings)
         if not self._reduction_checked:
             self._reduction_checked = True
@@ -96,8 +102,8 @@ class Preflight:
         from tfdist.mixed_precision import LossScaleOptimizer
 
         optimizer, trains = getattr(call.model, "optimizer", None), is_trained_on(call)
-        of_all = None if dataset is None or is_per_rank(dataset) else batch_size  # by the policy OFF, a batch is one rank's
-        check_call(call, getattr(dataset, "element_spec", None), of_all, self._strategy.topology)
+        global_size = None if dataset is None or is_per_rank(dataset) else batch_size  # by the policy OFF, a batch is one rank's
+        check_call(call, getattr(dataset, "element_spec", None), global_size, self._strategy.topology)
         self._check_features(call.model, trains=trains)
         make_replica_safe(optimizer)
         adopt(optimizer, self._strategy)
@@ -129,6 +135,6 @@ class Preflight:
 
 
 def versions() -> dict[str, str]:
-    """Those of what trains."""
-    # To import the package here, which names all that is public, would turn the order of imports round.
+    """The versions of TensorFlow, Keras and tfdist."""
+    # Importing the top-level package here would invert the layers.
     return {"tensorflow": tf.__version__, "keras": keras.__version__, "tfdist": sys.modules["tfdist"].__version__}

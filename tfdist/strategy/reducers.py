@@ -1,4 +1,4 @@
-"""Which sums a strategy goes by."""
+"""Selects the all-reduce implementations of a strategy."""
 
 import logging
 from typing import NamedTuple
@@ -15,30 +15,25 @@ _log = logging.getLogger(__name__)
 
 
 class Reducers(NamedTuple):
-    """The same sum in three ways; where nothing else is wanted, all are one."""
+    """The exact all-reduce, an exact one through host memory, and the one for gradients; by default all are the same."""
 
     exact: BucketReducer
     by_host: BucketReducer
-    """Exact too, by the hosts' memory."""
     compressed: BucketReducer
-    """For gradients."""
 
     @property
     def compresses(self) -> bool:
-        """Whether gradients are compressed."""
         return self.compressed is not self.exact
 
 
 def create_reducers(connected: Communicator, devices: Devices, algorithm: str, compression: str | PowerSGD) -> Reducers:
-    """The sums over the devices of a job, by one of `ALGORITHMS`."""
+    """Creates the reducers for the devices of a job, by one of `ALGORITHMS`."""
     topology = devices.topology
     exact = by_host = create_reducer(connected, topology, algorithm, on_gpus=any("GPU" in device for device in devices.own))
-    if devices.gpus_are_apart and algorithm in ("auto", "engine"):
+    if devices.gpus_are_connected and algorithm in ("auto", "engine"):
         exact = NcclReducer(devices.replicas, topology.size, by_host)
-    if compression == "none":
-        return Reducers(exact, by_host, exact)
-    if topology.num_hosts == 1:
-        if connected.control.rank == 0:
-            notice(_log, "Only what goes between hosts is compressed, and there is one: compression=%r does nothing.", compression)
-        return Reducers(exact, by_host, exact)
-    return Reducers(exact, by_host, create_compressed_reducer(connected.backend, topology, compression, by_host))
+    if compression != "none" and topology.num_hosts > 1:
+        return Reducers(exact, by_host, create_compressed_reducer(connected.backend, topology, compression, by_host))
+    if compression != "none" and connected.control.rank == 0:
+        notice(_log, "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing.", compression)
+    return Reducers(exact, by_host, exact)

@@ -1,4 +1,4 @@
-"""Slots that an optimizer has gained since 0.1.0, and that state saved by that release therefore lacks."""
+"""Optimizer state that was added after 0.1.0, and is therefore missing in files saved by that release."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
 def with_added_slots(optimizer: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]) -> Mapping[str, np.ndarray]:
     """What Keras has saved of an optimizer, with zeros for the slots that 0.1.0 did not have; any other store as it is.
 
-    Keras goes by position, and skips the whole state if the number of variables differs.
+    Keras loads by position, and skips the whole state if the number of variables differs.
     """
     variables, added = optimizer_variables(optimizer), added_slots(optimizer)
     if not added or len(store.keys()) != len(variables) - len(added):

@@ -1,38 +1,42 @@
-"""How an optimizer is made to take a step."""
+"""Builds optimizers and applies local or reduced gradients, on Keras 2 and Keras 3."""
+
+from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
-from typing import Any
+import dataclasses
+from collections.abc import Iterator, Mapping
+
+import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 
-Gradients = list[Any]
-Variables = list[Any]
-_SUM_METHOD = "_all_reduce_sum_gradients"
+Gradients = list[tf.Tensor]
+Variables = list[tf.Variable]
+_ALL_REDUCE = "_all_reduce_sum_gradients"
 
 
-def deserialize(config: Any, custom_objects: Any = None) -> Any:
-    """The optimizer that Keras has serialized; one that is an optimizer already is returned."""
+def deserialize(config: object, custom_objects: Mapping[str, object] | None = None) -> keras.optimizers.Optimizer:
+    """Creates an optimizer from its config; an optimizer is returned as it is."""
     return keras.optimizers.deserialize(config, custom_objects=custom_objects) if isinstance(config, dict) else config
 
 
-def build(optimizer: Any, variables: Variables) -> None:
+def build(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
     if not hasattr(optimizer, "build"):
         optimizer._create_all_weights(variables)  # a legacy optimizer of Keras 2
     elif not (KERAS_3 and optimizer.built):
         optimizer.build(variables)
 
 
-def apply_local(optimizer: Any, gradients: Gradients, variables: Variables) -> None:
-    """Lets an optimizer take a step, given what one replica computed."""
+def apply_local(optimizer: keras.optimizers.Optimizer, gradients: Gradients, variables: Variables) -> None:
+    """Applies the gradients of one replica, which the optimizer reduces itself."""
     if KERAS_3:
         optimizer.apply(gradients, variables)
     else:
         optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
 
 
-def apply_reduced(optimizer: Any, sums: Gradients, variables: Variables) -> None:
-    """Lets an optimizer take a step, given the sums over all replicas."""
+def apply_reduced(optimizer: keras.optimizers.Optimizer, sums: Gradients, variables: Variables) -> None:
+    """Applies gradients that are already reduced over all replicas."""
     pairs = list(zip(sums, variables, strict=True))
     if hasattr(optimizer, "apply_reduced"):
         optimizer.apply_reduced(sums, variables)
@@ -46,41 +50,34 @@ def apply_reduced(optimizer: Any, sums: Gradients, variables: Variables) -> None
 
 
 @contextlib.contextmanager
-def given_reduced(optimizer: Any) -> Iterator[None]:
-    """Lets an optimizer of Keras 3 take the gradients that it is given for sums.
+def given_reduced(optimizer: keras.optimizers.Optimizer) -> Iterator[None]:
+    """Makes a Keras 3 optimizer skip its all-reduce.
 
-    It has no argument for it, so its method is hidden meanwhile. Replicas pass it in step with each other, and each of them may be
-    the last to leave.
+    It has no argument for that, so its method is shadowed. Replicas run this interleaved, and any may be the last to leave.
     """
-    before = vars(optimizer).get(_SUM_METHOD)  # that of an optimizer which is sharded, or another replica's
-    given = before if isinstance(before, _AsTheyAre) else _AsTheyAre(before)
-    object.__setattr__(optimizer, _SUM_METHOD, given)
-    given.replicas += 1
+    before = vars(optimizer).get(_ALL_REDUCE)  # that of a sharded optimizer, or another replica's
+    skip = before if isinstance(before, _SkipAllReduce) else _SkipAllReduce(before)
+    object.__setattr__(optimizer, _ALL_REDUCE, skip)
+    skip.replicas += 1
     try:
         yield
     finally:
-        given.replicas -= 1
-        if not given.replicas:
-            given.leave(optimizer)
+        skip.replicas -= 1
+        if not skip.replicas and skip.shadowed is None:
+            object.__delattr__(optimizer, _ALL_REDUCE)
+        elif not skip.replicas:
+            object.__setattr__(optimizer, _ALL_REDUCE, skip.shadowed)
 
 
-def is_given_reduced(optimizer: Any) -> bool:
-    """Whether an optimizer of Keras 3 is being given sums by the one around it."""
-    return isinstance(vars(optimizer).get(_SUM_METHOD), _AsTheyAre)
+def is_given_reduced(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Whether a wrapper is passing reduced gradients to a Keras 3 optimizer."""
+    return isinstance(vars(optimizer).get(_ALL_REDUCE), _SkipAllReduce)
 
 
-class _AsTheyAre:
-    """Stands for a method that sums gradients, while some replicas have sums."""
+@dataclasses.dataclass(eq=False)
+class _SkipAllReduce:
+    shadowed: object
+    replicas: int = 0
 
-    def __init__(self, hidden: Any) -> None:
-        self._hidden, self.replicas = hidden, 0
-
-    def __call__(self, grads_and_vars: Sequence[Any]) -> Sequence[Any]:
+    def __call__(self, grads_and_vars: object) -> object:
         return grads_and_vars
-
-    def leave(self, optimizer: Any) -> None:
-        """Gives back to the optimizer what was hidden: its own, or its class's."""
-        if self._hidden is None:
-            object.__delattr__(optimizer, _SUM_METHOD)
-        else:
-            object.__setattr__(optimizer, _SUM_METHOD, self._hidden)

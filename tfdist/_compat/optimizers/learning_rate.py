@@ -1,59 +1,60 @@
-"""The learning rate of an optimizer, and what is kept in proportion to it."""
+"""The learning rate of an optimizer, and the momentum buffers that are proportional to it."""
+
+from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import innermost, leaves
 from tfdist._compat.variables import copies, read_number, unwrap
+from tfdist.errors import UnsupportedError
 
 
-def rate_variable(optimizer: Any) -> tf.Variable:
-    """The variable of the learning rate; an error if the rate is a schedule, which only the optimizer steps on."""
+def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
+    """The variable of the learning rate; refuses a schedule, which only the optimizer advances."""
     if not has_number_as_rate(optimizer):
-        inner, rate = innermost(optimizer), _rate(optimizer)
-        what = "no `learning_rate`" if rate is None else f"learning_rate={type(rate).__name__}"
-        raise ValueError(
-            "A callback can multiply a learning rate that is a number, not a schedule: the optimizer alone knows where a schedule "
-            f"is. Give the optimizer a float, and the schedule as a callback, such as CosineAnnealing. Received: {what} of "
-            f"{type(inner).__name__}."
+        raise UnsupportedError(
+            "A callback can scale only a learning rate that is a number, not a schedule. Give the optimizer a float, and express "
+            "the schedule as a callback, such as CosineAnnealing.",
+            learning_rate=None if _rate(optimizer) is None else type(_rate(optimizer)).__name__,
+            optimizer=type(innermost(optimizer)).__name__,
         )
     return unwrap(_rate(optimizer))
 
 
-def has_number_as_rate(optimizer: Any) -> bool:
+def has_number_as_rate(optimizer: keras.optimizers.Optimizer) -> bool:
     return hasattr(unwrap(_rate(optimizer)), "assign")
 
 
-def rate_now(optimizer: Any) -> float:
-    """The learning rate of the next step; that of a schedule, by the optimizer's count."""
+def rate_now(optimizer: keras.optimizers.Optimizer) -> float:
+    """The learning rate of the next step; a schedule is evaluated at the optimizer's step counter."""
     if has_number_as_rate(optimizer):
         return read_number(rate_variable(optimizer))
     schedule = _rate(optimizer)
     return float(schedule(count_variable(optimizer))) if callable(schedule) else math.nan
 
 
-def count_variable(optimizer: Any) -> tf.Variable:
-    """What an optimizer counts its steps by; with `gradient_accumulation_steps`, Keras 3's own attribute is a quotient of it."""
+def count_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
+    """The step counter of an optimizer; with `gradient_accumulation_steps`, Keras 3's own attribute is a quotient of it."""
     found = unwrap(optimizer.iterations)
     return found if hasattr(found, "assign") else unwrap(innermost(optimizer)._iterations)
 
 
-def _rate(optimizer: Any) -> Any:
+def _rate(optimizer: keras.optimizers.Optimizer) -> object:
     inner = innermost(optimizer)
-    # A legacy optimizer makes the variable when it is asked; one that goes around a list of others has none.
+    # A legacy optimizer creates the variable on first access; one that wraps a list of others has none.
     return getattr(inner, "lr" if not KERAS_3 and hasattr(inner, "_hyper") else "_learning_rate", None)
 
 
-def velocities(optimizer: Any) -> list[tf.Variable]:
-    """The variables in which past gradients are kept times the learning rate that they had."""
+def velocities(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
+    """The momentum buffers that hold past gradients multiplied by their learning rates."""
     return [unwrap(variable) for inner in leaves(optimizer) for variable in _velocities(inner)]
 
 
-def _velocities(inner: Any) -> list[Any]:
+def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     if hasattr(inner, "velocities"):
         return list(inner.velocities())
     if isinstance(inner, keras.optimizers.SGD | keras.optimizers.RMSprop):
@@ -68,7 +69,7 @@ def make_mover(rate: tf.Variable, velocities: list[tf.Variable]) -> Callable[[fl
     rates, moved = copies(rate), [copy for variable in velocities for copy in copies(variable)]
 
     @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)] * 2)
-    def move(value: Any, factor: Any) -> None:
+    def move(value: tf.Tensor, factor: tf.Tensor) -> None:
         for copy in rates:
             copy.assign(tf.cast(value, copy.dtype), read_value=False)
         for copy in moved:

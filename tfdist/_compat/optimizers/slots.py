@@ -1,89 +1,84 @@
-"""What an optimizer keeps of each variable."""
+"""Optimizer state: creating, finding and resetting the slot variables of an optimizer."""
+
+from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Hashable, Sequence
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves, nested
 from tfdist._compat.variables import copies, fill, optimizer_variables, unwrap, variable_path
+from tfdist.errors import UnsupportedError
 
-# They divide their moments by 1 - beta^t, which is right only if t began with the moments.
-_COUNT_FROM_ZERO = ("Adam", "AdamW", "Adamax", "Nadam", "Lamb", "LAMB", "NovoGrad", "RectifiedAdam", "Yogi", "LazyAdam", "Muon")
-# Averages of weights, and gradients that are added up: Keras changes these for all variables, whatever is updated.
-_OF_ALL = ("_model_variables_moving_average", "_accumulated_gradients")
+# They divide their moments by 1 - beta^t, which is right only if t started with the moments.
+_BIAS_CORRECTED = ("Adam", "AdamW", "Adamax", "Nadam", "Lamb", "LAMB", "NovoGrad", "RectifiedAdam", "Yogi", "LazyAdam", "Muon")
+# Weight averages and accumulated gradients: Keras changes these for all variables, whatever is updated.
+_UNSHARDED = ("_model_variables_moving_average", "_accumulated_gradients")
 
 
-def index_of(optimizer: Any, variable: Any) -> int:
-    """A variable's place in the list that an optimizer was built with."""
+def index_of(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> int:
+    """A variable's index in the list that an optimizer was built with."""
     try:
         return int(optimizer._get_variable_index(variable) if KERAS_3 else optimizer._index_dict[optimizer._var_key(variable)])
     except KeyError:
-        raise ValueError(
-            "An optimizer keeps something for each variable that it was built with: make a new one for each model, and when layers "
-            f"are new. Received: {type(optimizer).__name__}, with the new variable {variable_path(variable)}."
-        ) from None
+        message = "The optimizer was built for other variables: create a new one for each model, and after adding layers."
+        raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=variable_path(variable)) from None
 
 
-def variable_keys(optimizer: Any) -> list[Any]:
-    """By what an optimizer knows the variables that it was built with, in their order; none before it is built."""
+def variable_keys(optimizer: keras.optimizers.Optimizer) -> list[Hashable]:
+    """The keys of the variables that an optimizer was built with, in order; empty before it is built."""
     name = "_trainable_variables_indices" if KERAS_3 else "_index_dict"
     return next((list(vars(each)[name]) for each in nested(optimizer) if vars(each).get(name)), [])
 
 
-def slots_of(optimizer: Any) -> list[tuple[Any, Any]]:
-    """What an optimizer's update of each variable keeps, with that variable; under a strategy of ours.
-
-    What those inside it keep is among its variables.
-    """
+def slots_of(optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
+    """Each slot of an optimizer and of those that it wraps, with its variable; under our strategy only."""
     inside = nested(optimizer)
-    others = {number for each in inside for number in _of_all(each)}
+    others = {number for each in inside for number in _unsharded_ids(each)}
     factors = {number: variable for each in inside for number, variable in _factors(each).items()}
-    made = [variable for variable in optimizer_variables(optimizer) if id(variable) not in others]
-    pairs = [(slot, factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))) for slot in made]
+    created = [variable for variable in optimizer_variables(optimizer) if id(variable) not in others]
+    pairs = [(slot, factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))) for slot in created]
     return [(slot, variable) for slot, variable in pairs if variable is not None]
 
 
-def _factors(optimizer: Any) -> dict[int, Any]:
-    """The variable of each of Adafactor's factors, of which Keras says what they are for only by a slot beside them."""
+def _factors(optimizer: keras.optimizers.Optimizer) -> dict[int, tf.Variable]:
+    """The variable of each of Adafactor's factors, which Keras reveals only through the slot at the same index."""
     variables = [getattr(unwrap(slot), "tfdist_slot_of", None) for slot in getattr(optimizer, "_v", None) or []]
-    kept = [zip(getattr(optimizer, name, None) or [], variables, strict=False) for name in ("_r", "_c")]
-    return {id(unwrap(slot)): variable for pairs in kept for slot, variable in pairs if slot is not None}
+    factors = [zip(getattr(optimizer, name, None) or [], variables, strict=False) for name in ("_r", "_c")]
+    return {id(unwrap(slot)): variable for pairs in factors for slot, variable in pairs if slot is not None}
 
 
-def check_slots(optimizer: Any) -> None:
-    """Refuses an optimizer, with none inside it, that keeps something of which it is not known for which variable."""
-    known = _of_all(optimizer) | {id(slot) for slot, _ in slots_of(optimizer)}
+def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
+    """Refuses an unwrapped optimizer that has state whose variable is unknown."""
+    known = _unsharded_ids(optimizer) | {id(slot) for slot, _ in slots_of(optimizer)}
     others = [variable_path(each) for each in optimizer_variables(optimizer) if each.shape.rank and id(each) not in known]
     if others:
-        raise ValueError(
-            "With `shard_optimizer`, each rank keeps what the optimizer needs for its own variables: make that by "
-            f"`add_variable_from_reference`, which says for which one it is. Received: {type(optimizer).__name__}, "
-            f"with {others[0]}."
-        )
+        message = "`shard_optimizer` must know the variable of all optimizer state: create it by `add_variable_from_reference`."
+        raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=others[0])
 
 
-def _of_all(optimizer: Any) -> set[int]:
-    return {id(unwrap(variable)) for name in _OF_ALL for variable in getattr(optimizer, name, None) or []}
+def _unsharded_ids(optimizer: keras.optimizers.Optimizer) -> set[int]:
+    return {id(unwrap(variable)) for name in _UNSHARDED for variable in getattr(optimizer, name, None) or []}
 
 
-def _moments(inner: Any) -> list[Any]:
+def _moments(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     """The variables in which an optimizer keeps past gradients; empty before the first step."""
     if not KERAS_3 and hasattr(inner, "_slots") and isinstance(inner._slots, dict):  # legacy
         return [slot for slots in inner._slots.values() for slot in slots.values()]
-    others = _of_all(inner)
+    others = _unsharded_ids(inner)
     others |= {id(unwrap(getattr(inner, name, None))) for name in ("_iterations", "_learning_rate", "_current_learning_rate")}
     others |= {id(unwrap(getattr(inner, name))) for name in getattr(inner, "number_names", ())}
     return [variable for variable in optimizer_variables(inner) if id(variable) not in others and variable.dtype.is_floating]
 
 
-def forget(optimizer: Any, strategy: Any, patterns: Sequence[str] | None, excluded: Sequence[str]) -> list[str]:
-    """Sets moments to 0, and with all of them the count of steps of an optimizer whose moments go by it.
+def forget(
+    optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy, patterns: Sequence[str] | None, excluded: Sequence[str]
+) -> list[str]:
+    """Resets moments, and returns their names; a reset of all also resets a step counter that is used for bias correction.
 
-    Regular expressions on the names of their variables say which: `patterns`, or None for all, but not those `excluded`. Returned
-    are the names of those that were set.
+    Regular expressions on the names select them: `patterns`, or None for all, except `excluded`.
     """
     chosen = []
     with strategy.scope():
@@ -91,53 +86,55 @@ def forget(optimizer: Any, strategy: Any, patterns: Sequence[str] | None, exclud
             name = variable_path(variable)
             wanted = patterns is None or any(re.search(pattern, name) for pattern in patterns)
             if wanted and not any(re.search(pattern, name) for pattern in excluded):
+                initial = float(getattr(owner, "initial_accumulator_value", 0.0)) if "accumulator" in name else 0.0
                 for copy in copies(variable):  # a rank may have some rows, or none
-                    fill(copy, tf.zeros_like(copy.read_value()) + _first_value(owner, variable))
+                    fill(copy, tf.zeros_like(copy.read_value()) + initial)
                 chosen.append(name)
         for inner in leaves(optimizer) if chosen and patterns is None else ():
-            if _counts_from_zero(inner):
+            if _is_bias_corrected(inner):
                 unwrap(inner._iterations if KERAS_3 else inner.iterations).assign(0)
-            for copy in copies(unwrap(inner._u_product)) if hasattr(inner, "_u_product") else ():  # Nadam's, of a factor a step
+            for copy in copies(unwrap(inner._u_product)) if hasattr(inner, "_u_product") else ():  # Nadam's running product
                 copy.assign(1.0)
     return chosen
 
 
-def check_forgetting(optimizer: Any) -> None:
-    """Refuses an optimizer with something that goes by its count of steps, and must go on, where the count begins anew."""
-    for inner in filter(_counts_from_zero, leaves(optimizer)):
+def check_forgetting(optimizer: keras.optimizers.Optimizer) -> None:
+    """Refuses to reset a step counter that a schedule or a weight average depends on."""
+    for inner in filter(_is_bias_corrected, leaves(optimizer)):
         has_schedule = callable(getattr(inner, "_learning_rate", None))
         if has_schedule or (KERAS_3 and inner.use_ema):
-            raise ValueError(
-                f"The moments of {type(inner).__name__} are right only if its count of steps begins with them, and by that goes "
-                "what should not begin anew: give the schedule of the learning rate as a callback, and leave out `use_ema`; or "
-                f"forget some `slots` only. Received: {'a LearningRateSchedule' if has_schedule else 'use_ema=True'}."
+            raise UnsupportedError(
+                "Resetting all moments also resets the step counter, which a LearningRateSchedule and `use_ema` depend on: give "
+                "the schedule as a callback and leave out `use_ema`, or reset only some `slots`.",
+                optimizer=type(inner).__name__,
+                **({"has_schedule": True} if has_schedule else {"use_ema": True}),
             )
 
 
-def _counts_from_zero(inner: Any) -> bool:
-    return any(cls.__name__ in _COUNT_FROM_ZERO for cls in type(inner).__mro__)
-
-
-def _first_value(inner: Any, variable: Any) -> float:
-    """What a moment begins with."""
-    return float(getattr(inner, "initial_accumulator_value", 0.0)) if "accumulator" in variable_path(variable) else 0.0
+def _is_bias_corrected(inner: keras.optimizers.Optimizer) -> bool:
+    return any(cls.__name__ in _BIAS_CORRECTED for cls in type(inner).__mro__)
 
 
 class Slots:
-    """A part of an optimizer: makes variables, in the way of this Keras, and finds them."""
+    """An optimizer mixin that creates and finds state variables on Keras 2 and Keras 3."""
 
     index_of = index_of
 
     def add_slots(
-        self: Any, variables: Sequence[Any], name: str, only: Sequence[bool] | None = None, *, flat: bool = False
+        self: keras.optimizers.Optimizer,
+        variables: Sequence[tf.Variable],
+        name: str,
+        only: Sequence[bool] | None = None,
+        *,
+        flat: bool = False,
     ) -> None:
-        """Makes a variable of zeros like each variable, or `only` some, which `slot` finds by the name; `flat` for one axis."""
+        """Creates a slot of zeros for each variable, or `only` some; a `flat` one has one axis."""
         wanted = [True] * len(variables) if only is None else only
-        slots = [self._make_slot(v, name, flat) if is_wanted else None for v, is_wanted in zip(variables, wanted, strict=True)]
+        slots = [self._create_slot(v, name, flat) if is_wanted else None for v, is_wanted in zip(variables, wanted, strict=True)]
         # A function hides them from TensorFlow, which would track each variable twice.
         setattr(self, f"_slots_{name}", lambda: slots)
 
-    def _make_slot(self: Any, variable: Any, name: str, flat: bool) -> Any:
+    def _create_slot(self: keras.optimizers.Optimizer, variable: tf.Variable, name: str, flat: bool) -> tf.Variable:
         shape = [unwrap(variable).shape.num_elements()] if flat else unwrap(variable).shape
         if not KERAS_3:
             return self.add_variable_from_reference(model_variable=variable, variable_name=name, shape=shape)
@@ -145,17 +142,17 @@ class Slots:
             return self.add_variable_from_reference(variable, name)
         return self.add_variable(tuple(shape), "zeros", variable.dtype, name=f"{variable_path(variable).replace('/', '_')}_{name}")
 
-    def slot(self: Any, name: str, variable: Any) -> tf.Variable:
-        """What `add_slots` made for a variable."""
+    def slot(self: keras.optimizers.Optimizer, name: str, variable: tf.Variable) -> tf.Variable:
+        """The slot of this name for a variable."""
         return unwrap(getattr(self, f"_slots_{name}")()[self.index_of(variable)])
 
-    def slots(self: Any, name: str) -> list[tf.Variable]:
-        """All that `add_slots` made under a name, once the optimizer is built."""
-        made: list[Any] = getattr(self, f"_slots_{name}", list)()
-        return [unwrap(slot) for slot in made if slot is not None]
+    def slots(self: keras.optimizers.Optimizer, name: str) -> list[tf.Variable]:
+        """All slots of this name, once the optimizer is built."""
+        created: list[tf.Variable] = getattr(self, f"_slots_{name}", list)()
+        return [unwrap(slot) for slot in created if slot is not None]
 
-    def add_number(self: Any, value: int | float, name: str) -> Any:
-        """Makes a variable of one number that callbacks may change: int64, or float32 for a float."""
+    def add_number(self: keras.optimizers.Optimizer, value: int | float, name: str) -> tf.Variable:
+        """Creates a scalar variable that callbacks may change: int64, or float32 for a float."""
         constant = keras.initializers.Constant(value)
         dtype = "float32" if isinstance(value, float) else "int64"
         self.number_names = (*getattr(self, "number_names", ()), name)
@@ -163,8 +160,8 @@ class Slots:
             return self.add_variable((), constant, dtype, "only_first_replica", name=name)
         return self.add_variable((), tf.as_dtype(dtype), constant, name)
 
-    def add_zeros(self: Any, shape: Sequence[int], name: str) -> Any:
-        """Makes a variable of zeros, float32, that is for no variable alone."""
+    def add_zeros(self: keras.optimizers.Optimizer, shape: Sequence[int], name: str) -> tf.Variable:
+        """Creates a float32 variable of zeros that belongs to no single weight."""
         if KERAS_3:
             return self.add_variable(tuple(shape), "zeros", "float32", "only_first_replica", name=name)
         return self.add_variable(tuple(shape), tf.float32, "zeros", name)

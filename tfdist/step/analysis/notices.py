@@ -1,4 +1,4 @@
-"""What the user is told, once, of how a step was understood."""
+"""Log messages about how a step was analyzed."""
 
 import logging
 import weakref
@@ -13,7 +13,7 @@ class Notices:
     """Logs each line once for each model, though steps are traced for each replica, and run eagerly again and again."""
 
     def __init__(self) -> None:
-        self._said: weakref.WeakKeyDictionary[object, set[str]] = weakref.WeakKeyDictionary()
+        self._logged: weakref.WeakKeyDictionary[object, set[str]] = weakref.WeakKeyDictionary()
 
     def warn(self, model: object | None, reason: str) -> None:
         if self._is_new(model, reason):
@@ -30,7 +30,7 @@ class Notices:
             notice(_log, "A loss of %s is %s; its gradients are scaled to those of one process.", type(model).__name__, decision)
 
     def _is_new(self, model: object | None, line: str) -> bool:
-        said = self._said.setdefault(self if model is None else model, set())
-        is_new = line not in said
-        said.add(line)
+        logged = self._logged.setdefault(self if model is None else model, set())
+        is_new = line not in logged
+        logged.add(line)
         return is_new

@@ -1,4 +1,4 @@
-"""Notes what the user's Python code takes out of a step's tensors, where the analysis cannot follow it."""
+"""Records what the user's Python code takes out of a step's tensors, where the analysis cannot follow it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tensorflow.python.distribute import values_util
 from tensorflow.python.framework import ops
 from tensorflow.python.ops import array_ops
 
+from tfdist._compat.patches import Patch
 from tfdist._compat.user_code import is_library_module
 from tfdist.dataflow.corrector import current_corrector
 from tfdist.dataflow.replica_count import as_tensor
@@ -20,13 +21,19 @@ _READS = ("shape", "numpy", "__len__", "__float__", "__int__")
 
 
 @contextlib.contextmanager
-def _patched(owner: object, name: str, value: object) -> Iterator[None]:
-    original = vars(owner)[name]
-    setattr(owner, name, value)
+def _patched(*replacements: tuple[object, str, object]) -> Iterator[None]:
+    """A patch that lasts for one step, since it slows down every tensor."""
+
+    def install(patch: Patch) -> None:
+        for replacement in replacements:
+            patch.set(*replacement)
+
+    scoped = Patch(install, "TensorFlow has no hook for what Python reads from a tensor.")
+    scoped()
     try:
         yield
     finally:
-        setattr(owner, name, original)
+        scoped.undo()
 
 
 def _is_called_by_user() -> bool:
@@ -37,8 +44,8 @@ def _is_called_by_user() -> bool:
     return not is_library_module(frame.f_globals.get("__name__", ""))
 
 
-def noting_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[None]:
-    """In a graph whose batch size is hidden: notes `x.shape[0]`."""
+def recording_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[None]:
+    """In a graph whose batch size is hidden: records `x.shape[0]`."""
     original = tf.TensorShape.__getitem__
 
     def length(shape: tf.TensorShape, key: int | slice) -> object:
@@ -47,16 +54,15 @@ def noting_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[Non
             step.has_read_sizes = True
         return found
 
-    return _patched(tf.TensorShape, "__getitem__", length)
+    return _patched((tf.TensorShape, "__getitem__", length))
 
 
-@contextlib.contextmanager
-def noting_eager_reads(step: Step) -> Iterator[None]:
-    """Notes shapes and values that are read, and branches that are chosen by the local batch."""
+def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]:
+    """Records shapes and values that are read, and branches that are chosen by the local batch."""
     cls, size = ops._EagerTensorBase, array_ops.size_internal
     truth = cls.__bool__
 
-    def noting(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:
+    def recording(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:
         def wrapper(tensor: tf.Tensor) -> object:
             step.has_read_sizes |= _is_called_by_user()
             return read(tensor)
@@ -78,14 +84,10 @@ def noting_eager_reads(step: Step) -> Iterator[None]:
     def converting(multiply: Callable[[tf.Tensor, object], tf.Tensor]) -> Callable[[tf.Tensor, object], tf.Tensor]:
         return lambda tensor, other: multiply(tensor, as_tensor(other, tensor.dtype))
 
-    with contextlib.ExitStack() as patches:
-        for name in ("__mul__", "__rmul__"):
-            patches.enter_context(_patched(tf.Tensor, name, converting(vars(tf.Tensor)[name])))
-        for name in _READS:
-            read = vars(cls)[name]
-            patches.enter_context(
-                _patched(cls, name, property(noting(read.__get__)) if isinstance(read, property) else noting(read))
-            )
-        patches.enter_context(_patched(cls, "__bool__", branching))
-        patches.enter_context(_patched(array_ops, "size_internal", size_by_op))
-        yield
+    reads = {name: vars(cls)[name] for name in _READS}
+    return _patched(
+        *((tf.Tensor, name, converting(vars(tf.Tensor)[name])) for name in ("__mul__", "__rmul__")),
+        *((cls, name, property(recording(f.__get__)) if isinstance(f, property) else recording(f)) for name, f in reads.items()),
+        (cls, "__bool__", branching),
+        (array_ops, "size_internal", size_by_op),
+    )

@@ -9,7 +9,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import cross_device_ops
 
 from tfdist.data.tracker import InputTracker
-from tfdist.step.analysis.replica_count_reads import Readings
+from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.context import StepContext
 from tfdist.step.outputs import AllReduce
 from tfdist.step.step import Step
@@ -18,12 +18,11 @@ from tfdist.step.step import Step
 class StepReplica:
     """Implements `dataflow.conversions.Replica`; its methods are called in the replica's thread."""
 
-    def __init__(self, context: StepContext, step: Step, inputs: InputTracker, readings: Readings, all_reduce: AllReduce) -> None:
-        self._context, self._step, self._inputs, self._readings, self._all_reduce = context, step, inputs, readings, all_reduce
-
-    @property
-    def averages(self) -> bool:
-        return self._step.averages
+    def __init__(
+        self, context: StepContext, step: Step, inputs: InputTracker, reads: ReplicaCountReads, all_reduce: AllReduce
+    ) -> None:
+        self._context, self._step, self._inputs, self._reads, self._all_reduce = context, step, inputs, reads, all_reduce
+        self.averages, self.warn, self.log = step.averages, context.warn, context.log_loss
 
     @property
     def share(self) -> tf.Tensor:
@@ -55,7 +54,7 @@ class StepReplica:
 
     @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
-        return self._readings.unexplained(self._step.model)
+        return self._reads.unexplained(self._step.model)
 
     def can_scale(self) -> bool:
         return self._step.reaches(("CondBranchFuncGraph", "WhileBodyFuncGraph"))
@@ -78,9 +77,3 @@ class StepReplica:
             return self._context.group.all_gather_samples(strategy.experimental_local_results(value))
 
         return tf.distribute.get_replica_context().merge_call(merged, args=(tensor,))
-
-    def warn(self, reason: str) -> None:
-        self._context.warn(reason)
-
-    def log(self, decision: str) -> None:
-        self._context.log_loss(decision)

@@ -1,4 +1,4 @@
-"""Who has read `num_replicas_in_sync`."""
+"""Tracks where user code reads `num_replicas_in_sync`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def user_frame() -> FrameType | None:
     return None if frame is None or is_library_module(frame.f_globals.get("__name__", "")) else frame
 
 
-class Readings:
+class ReplicaCountReads:
     """Hands the number of replicas to the user's code, and remembers the readings that may hide in a constant."""
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import calling_back, for_any_batch_size, label
 from tfdist.errors import UnsupportedStepError
-from tfdist.step.analysis.python_reads import noting_batch_size_reads, noting_eager_reads
+from tfdist.step.analysis.python_reads import recording_batch_size_reads, recording_eager_reads
 from tfdist.step.step import Step
 
 _log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
     step.is_analyzed = True
     if tf.executing_eagerly():
         step.has_static_sizes = True
-        with calling_back(), noting_eager_reads(step):
+        with calling_back(), recording_eager_reads(step):
             return run(batch)
     first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
     is_static = any(isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None for each in first)
@@ -56,7 +56,7 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
 def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
     local = tuple(distribute_utils.select_replica(replica, batch) for replica in range(num_local))
     flat = tf.nest.flatten(local)
-    places = [place for place, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank]
+    indices = [index for index, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank]
     notes = graph_notes()
     before = dict(notes)
 
@@ -67,15 +67,15 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
     def analyzed_step(*tensors: tf.Tensor) -> tuple[_Result, tf.Tensor | None]:
         step.restart()  # a function that creates variables is traced twice
         reset_notes()
-        given = dict(zip(places, tensors, strict=True))
-        hidden = tf.nest.pack_sequence_as(local, [given.get(place, each) for place, each in enumerate(flat)])
-        with noting_batch_size_reads(step):
+        given = dict(zip(indices, tensors, strict=True))
+        hidden = tf.nest.pack_sequence_as(local, [given.get(index, each) for index, each in enumerate(flat)])
+        with recording_batch_size_reads(step):
             result = run(distribute_utils.regroup(hidden))
         if step.has_read_sizes:
             raise LookupError  # it got None, and may have gone another way than in one process
         return result, notes.get("barrier")
 
-    samples = [flat[place] for place in places]
+    samples = [flat[index] for index in indices]
     try:
         result, barrier = for_any_batch_size(analyzed_step, samples)(*samples)
     except BaseException:
@@ -87,7 +87,7 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
 
 
 def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callable[..., object]:
-    """What each replica runs in place of the step's function."""
+    """What each replica runs in index of the step's function."""
 
     def run(*args: object, **kwargs: object) -> object:
         for each in tf.nest.flatten((args, kwargs)):
