@@ -1,4 +1,6 @@
-"""Training that can be killed at any moment."""
+"""Checkpointing with exact resumption."""
+
+from __future__ import annotations
 
 import logging
 import math
@@ -6,18 +8,18 @@ import os
 import pathlib
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import numpy as np
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.arguments import check_number, local_folder
-from tfdist.callbacks._parts.steering import Steering
+from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
-from tfdist.comm.process_group import group_of
+from tfdist.comm.process_group import group_of, ProcessGroup
 from tfdist.compatibility import check_compatible, Feature
+from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import keep_order_of_arithmetic
@@ -31,39 +33,38 @@ from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
-_trained: dict[pathlib.Path, Callable[[], Any]] = {}  # which model of this process ended last in a folder
+# The model that last finished in each folder; process-wide, to notice two callbacks that share a folder by mistake.
+_trained: dict[pathlib.Path, Callable[[], object]] = {}
 
 
-class CheckpointAndResume(Steering):
-    """Saves everything at the end of epochs, or more often, and goes on from there when the script is started again.
+class CheckpointAndResume(ControlCallback):
+    """Saves the whole training state after epochs or steps, and resumes from it when the script is run again.
 
     ```
-    fit begins:                      the newest whole file, read by rank 0 alone, is given to all ranks; fit goes on from there
-    an epoch, or n steps, are over:  rank 0 writes a file under another name and renames it
+    fit starts:                  rank 0 reads the newest intact file and broadcasts it; fit resumes from there
+    after an epoch or n steps:   rank 0 writes a temporary file and renames it
     ```
 
-    A file holds weights, the variables of the model's optimizers, what only one rank has (such as what `DGC` has not sent), the
-    random states of Python, NumPy and Keras's layers, how far the dataset has been shuffled and read, what metrics have counted,
-    and what callbacks remember. A run that was killed and started again ends with the weights of one that was not. Put it first
-    in the list of callbacks.
+    A checkpoint holds the weights, the state of the model's optimizers, per-rank state (such as the residuals of `DGC`), the random
+    states of Python, NumPy and Keras's layers, the dataset's shuffle state and position, and the state of metrics and callbacks. A
+    run that is killed and restarted ends with the same weights as an uninterrupted one. Put it first in the list of callbacks. A
+    state with NaN or infinity is not written, so the last good one stays.
 
-    A state with NaN or infinity is not written: the last good one stays.
+    A custom callback takes part by defining `get_state()`, which returns a dictionary of plain values, and `set_state(state)`. One
+    that has attributes but not these methods is named in a warning.
 
-    A callback of yours takes part by two methods: `get_state()`, which returns a dictionary of plain values, and
-    `set_state(state)`. One that has attributes, but not these methods, is named in a warning.
-
-    With another number of ranks, rank q of Q goes on with the sum of what ranks q, q + Q, q + 2 Q ... had for themselves.
+    With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of ranks q, q + Q, q + 2 Q ...
 
     Args:
-        directory: The folder of this run; all ranks may name the same, only rank 0 uses it.
-        every_epochs: How many epochs lie between two files, 1 or more. The last epoch is always saved. Defaults to 1.
-        keep: How many files stay, 1 or more; more than one, in case one is damaged. Defaults to 2.
-        every_steps: How many steps lie between two files within an epoch, 1 or more; later if gradients wait to be added up, and
-            not before the last step. Batches that were read before are read again, and left out. Defaults to `None`: none.
+        directory: The folder of this run; all ranks may name the same one, and only rank 0 uses it.
+        every_epochs: The number of epochs between checkpoints, 1 or more. The last epoch is always saved. Defaults to 1.
+        keep: The number of files to keep, 1 or more; a second one helps if the newest is damaged. Defaults to 2.
+        every_steps: The number of steps between checkpoints within an epoch, 1 or more; delayed while gradients are accumulated,
+            and skipped before the last step. On resuming, consumed batches are read and discarded. Defaults to `None`: never.
 
     Raises:
-        ValueError: If a number is outside its range, or the folder is a URL; in `fit`, if it holds checkpoints of another model or
-            of a newer tfdist, or only damaged ones. Nothing is overwritten then.
+        ValueError: If a number is out of range, or the folder is a URL; in `fit`, if it holds checkpoints of another model or of a
+            newer tfdist, or only damaged ones. Nothing is overwritten then.
 
     Example:
         >>> import tempfile
@@ -74,8 +75,8 @@ class CheckpointAndResume(Steering):
         [2]
 
     Limits:
-        What a step draws without a `SeedGenerator` of its model, as by `tf.random` and in Keras 2's dropout, goes on with other
-        numbers. docs/guides/resume.md lists all that no file holds.
+        Random numbers that do not come from a `SeedGenerator` of the model, such as those of `tf.random` and of Keras 2's dropout,
+        differ after resuming. docs/guides/resume.md lists everything that a checkpoint does not hold.
     """
 
     def __init__(
@@ -93,35 +94,35 @@ class CheckpointAndResume(Steering):
         self._saved_step = 0
         self._ended, self._has_warned = 0, False
         self._file = self.directory
-        self._script: dict[str, Any] = {}
+        self._script: dict[str, object] = {}
         self._last: Checkpoint | None = None
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         in_use = runner_of(self.model.distribute_strategy).features, pipeline_features(self.model)
         check_compatible(*in_use, {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
         self._begun_at, self._resumed = -1, None
-        # TensorFlow would rewrite the arithmetic of a step in one way here, and in another in the next process.
+        # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
         keep_order_of_arithmetic()
         self._script, self._last = script_settings(running_fit()), None
-        after_others = keras.callbacks.LambdaCallback(on_train_end=lambda logs: self._save_what_others_left())
+        after_others = keras.callbacks.LambdaCallback(on_train_end=lambda logs: self._save_final_weights())
         running_fit().callbacks.callbacks.append(after_others)
         checkpoint = self._read()
         if checkpoint is not None:
-            self._go_on_from(adapt(checkpoint, self.model, self.directory))
+            self._resume(adapt(checkpoint, self.model, self.directory))
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch, self._saved_step = epoch, 0
         if self._begun_at < 0:
             self._begun_at = epoch
             if self._resumed is not None:
                 callback_states.restore(fit_callbacks(), self._resumed.about["callbacks"])
         elif epoch % self.every_epochs == 0:
-            # Only now have all callbacks ended the epoch before.
+            # Only now have all callbacks finished the previous epoch.
             self._save(running_fit().epochs.place_between(epoch, has_begun=True))
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._resumed is not None:
-            self._go_on_within(self._resumed)
+            self._resume_within_epoch(self._resumed)
             return
         is_due = self.every_steps is not None and batch - self._saved_step >= self.every_steps
         is_last = batch + 1 >= (self.params.get("steps") or math.inf)
@@ -129,61 +130,61 @@ class CheckpointAndResume(Steering):
             self._saved_step = batch
             self._save(running_fit().epochs.place_within(self._epoch, batch))
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._resumed is None:
             return
-        # Keras 2 has its metrics only now.
+        # Keras 2 creates its metrics in the first step.
         if self._resumed.place.step and not KERAS_3:
             restore_metrics(self.model, self._resumed.arrays["metrics"], self._group())
             if logs is not None:
                 logs.update(metrics_now(self.model))
         self._resumed = None
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._ended = epoch + 1
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved:
             self._save(running_fit().epochs.place_between(self._ended, has_begun=False))
         _trained[self.directory.resolve()] = weakref.ref(self.model)
         clear_resume_epoch(self.model)
 
     def save_now(self, place: TrainingPosition) -> bool:
-        """Writes a checkpoint of a place in the middle of a `fit` that ends there; returns whether it does so."""
+        """Writes a checkpoint at the position where a `fit` is ending early; returns whether it did."""
         self._save(place)
         return True
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {"every_epochs": self.every_epochs, "keep": self.keep, "every_steps": self.every_steps}
 
-    def _group(self) -> Any:
+    def _group(self) -> ProcessGroup:
         return group_of(self.model.distribute_strategy)
 
-    def _go_on_from(self, checkpoint: Checkpoint) -> None:
+    def _resume(self, checkpoint: Checkpoint) -> None:
         place, epochs = checkpoint.place, self.params["epochs"]
         runner_of(self.model.distribute_strategy).state.load_state_dict(self.model, checkpoint.arrays)
         is_stopped = bool(checkpoint.about.get("stopped")) and bool(_callbacks_of(keras.callbacks.EarlyStopping))
         is_over = is_stopped or place.epoch >= epochs
         if is_over and _trained.get(self.directory.resolve(), lambda: self.model)() is not self.model and self._group().rank == 0:
             _log.warning(
-                "This model is not trained, but given what another one has learnt that was trained in this process with the same "
-                "folder. Give each `fit` a folder of its own. Received: %s.", self.directory,
+                "This model is not trained: it loads the weights of another model that this process trained in %s. "
+                "Give each `fit` a folder of its own.", self.directory,
             )  # fmt: skip
         if is_over and "last0" in checkpoint.arrays:
             self.model.set_weights([with_dtype(checkpoint.arrays[f"last{n}"], each) for n, each in enumerate(self.model.weights)])
         running_fit().epochs.go_on(self.model, place._replace(epoch=epochs) if is_stopped else place)
         for logger in _callbacks_of(keras.callbacks.CSVLogger):
-            logger.append = True  # it would begin its file anew
+            logger.append = True  # it would overwrite its file
         self._resumed = checkpoint
         self._saved = self._ended = place.epoch
-        # Those whose batch size is read before an epoch is said to begin need it now; others forget when training begins.
+        # A batch size is read before `on_epoch_begin`, so restore now; and again then, as `on_train_begin` resets others.
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
         if self._group().rank == 0:
             before = checkpoint.about.get("script", self._script)
-            notice(_log, "%s", tell_resumed(place, epochs, self._file, changes(before, self._script), is_stopped))
+            notice(_log, "%s", describe_resume(place, epochs, self._file, changes(before, self._script), is_stopped))
 
-    def _go_on_within(self, checkpoint: Checkpoint) -> None:
-        """Before the first step: what callbacks have done since an epoch that had begun before was said to begin is undone."""
+    def _resume_within_epoch(self, checkpoint: Checkpoint) -> None:
+        """Before the first step: skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
         skip_to(checkpoint.place)
         if not checkpoint.place.step:
             return
@@ -205,8 +206,8 @@ class CheckpointAndResume(Steering):
         if not is_finite(self.model):
             self._last = None
             _log.warning(
-                "Weights or the optimizer's state hold NaN or infinity after epoch %d: no checkpoint is written, so that what is "
-                "in %s stays. RollbackOnDivergence goes back within training.", place.epoch, self.directory,
+                "Weights or optimizer state hold NaN or infinity after epoch %d: no checkpoint is written, so those in %s "
+                "stay. RollbackOnDivergence can recover during training.", place.epoch, self.directory,
             )  # fmt: skip
             return
         if not self._has_warned:
@@ -223,8 +224,8 @@ class CheckpointAndResume(Steering):
         self._last = Checkpoint(about, arrays)
         checkpoint_file.write(self.directory, self._last, self.keep)
 
-    def _save_what_others_left(self) -> None:
-        """At the end, `EarlyStopping` may have gone back to the best weights: who starts the script again wants these."""
+    def _save_final_weights(self) -> None:
+        """Saves the best weights if `EarlyStopping` has restored them, so that a rerun of the script ends with them too."""
         last, self._last = self._last, None
         if last is None:
             return
@@ -239,7 +240,7 @@ class CheckpointAndResume(Steering):
             checkpoint_file.write(self.directory, last, self.keep)
 
     def _read(self) -> Checkpoint | None:
-        """The newest checkpoint, which rank 0 reads for all; an error of it is that of all."""
+        """Reads the newest checkpoint on rank 0 and broadcasts it, or the error."""
         group, message = self._group(), b""
         if group.rank == 0:
             try:
@@ -250,27 +251,29 @@ class CheckpointAndResume(Steering):
                 message = b"!" + str(error).encode()
         message = group.broadcast_bytes(message)
         if message[:1] == b"!":
-            raise ValueError(message[1:].decode())
+            raise CheckpointError(message[1:].decode())
         return checkpoint_file.unpack(message) if message else None
 
 
-def _callbacks_of(kind: Any) -> list[Any]:
+def _callbacks_of(kind: type) -> list[keras.callbacks.Callback]:
     return [each for each in fit_callbacks() if isinstance(each, kind)]
 
 
-def tell_resumed(place: TrainingPosition, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False) -> str:
-    """One line: what was resumed, from where, and what differs from the script that began.
+def describe_resume(
+    place: TrainingPosition, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False
+) -> str:
+    """The log line of a resumed run: its position, its file, and the settings that have changed.
 
     Example:
-        >>> tell_resumed(Place(3, 0, 0, 0), 3, pathlib.Path("runs/7/epoch-000003.tfdist"), [])
-        '3 of 3 epochs are done, by runs/7/epoch-000003.tfdist. For more, raise `epochs`; to begin anew, give another folder.'
+        >>> describe_resume(TrainingPosition(3, 0, 0, 0), 3, pathlib.Path("runs/7/epoch-000003.tfdist"), [])
+        '3 of 3 epochs are done, by runs/7/epoch-000003.tfdist. For more, raise `epochs`; to start over, give another folder.'
     """
     if is_stopped:
         line = f"EarlyStopping had ended training after {place.epoch} of {epochs} epochs, by {file}. "
-        line += "To train on, leave it out; to begin anew, give another folder."
+        line += "To continue, remove it; to start over, give another folder."
     elif place.epoch >= epochs:
         line = f"{place.epoch} of {epochs} epochs are done, by {file}. "
-        line += "For more, raise `epochs`; to begin anew, give another folder."
+        line += "For more, raise `epochs`; to start over, give another folder."
     else:
         within = f", after step {place.step}" if place.step else ""
         line = f"Training goes on in epoch {place.epoch + 1} of {epochs}{within}, from {file}."

@@ -1,4 +1,4 @@
-"""A learning rate that falls along a cosine, and may start again."""
+"""Cosine annealing with warm restarts (SGDR)."""
 
 import math
 
@@ -7,7 +7,7 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class CosineAnnealing(RateFactor):
-    """Lets the rate fall along half a cosine, with warm restarts.
+    """Cosine annealing of the learning rate, with warm restarts.
 
     ```
     f = minimum + (1 - minimum) / 2 * (1 + cos(pi * T_cur / T_i))
@@ -15,14 +15,14 @@ class CosineAnnealing(RateFactor):
     ```
 
     Args:
-        T_0: The epochs until the first restart, above 0; those of the whole training for none.
-        T_mult: What each period is longer than the one before, 1 or more. Defaults to 1.
+        T_0: The number of epochs until the first restart, above 0; the length of training for no restart.
+        T_mult: The factor by which each period is longer than the previous one, 1 or more. Defaults to 1.
         minimum: The factor just before a restart, in [0, 1]. Defaults to 0.
-        start_epoch: Where the cosine begins; before that f is 1, for a warm-up. Defaults to 0.
+        start_epoch: Where the cosine starts; before that f is 1, which leaves room for a warm-up. Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        ValueError: If an argument is out of range.
 
     Example:
         >>> cosine = CosineAnnealing(T_0=2, T_mult=2)

@@ -1,4 +1,4 @@
-"""A learning rate that rises and falls again and again."""
+"""Cyclical learning rates."""
 
 import math
 
@@ -7,7 +7,7 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class CyclicalLearningRate(RateFactor):
-    """Lets the rate rise from a part of it to the whole, and fall back, in straight lines.
+    """A cyclical learning rate, which rises linearly from a fraction of the base rate to the base rate, and falls back.
 
     ```
     x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 where cycles meet
@@ -22,7 +22,7 @@ class CyclicalLearningRate(RateFactor):
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        ValueError: If an argument is out of range.
 
     Example:
         >>> cycle = CyclicalLearningRate(minimum=0.25, step_epochs=2)

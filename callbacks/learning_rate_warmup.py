@@ -1,4 +1,4 @@
-"""A learning rate that rises over the first epochs."""
+"""Learning rate warm-up."""
 
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks.learning_rate_scaling import LearningRateScaling
@@ -6,7 +6,7 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class LearningRateWarmup(RateFactor):
-    """Starts with a low rate, which large batches need while the weights still change fast.
+    """Gradual warm-up: starts with a low learning rate, which large batches need while the weights change fast.
 
     ```
     linear         f = start + (1 - start) * e / epochs
@@ -15,14 +15,14 @@ class LearningRateWarmup(RateFactor):
     ```
 
     Args:
-        epochs: The epochs of the rise, above 0. Defaults to 5.
-        start: The first factor, in (0, 1]. Defaults to `None`: beside `LearningRateScaling` that of the unscaled rate, so that the
-            rate rises from eta to k * eta; else 0.1.
+        epochs: The length of the warm-up in epochs, above 0. Defaults to 5.
+        start: The first factor, in (0, 1]. Defaults to `None`: with `LearningRateScaling` that of the unscaled rate, so that the
+            rate rises from eta to k * eta; otherwise 0.1.
         shape: "linear" or "exponential". Defaults to `"linear"`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        ValueError: If an argument is out of range.
 
     Example:
         >>> warmup = LearningRateWarmup(epochs=4, start=0.2)
@@ -47,10 +47,10 @@ class LearningRateWarmup(RateFactor):
     def factor(self, epoch: float) -> float:
         if epoch >= self.epochs:
             return 1.0
-        start, part = self._first(), epoch / self.epochs
-        return float(start + (1 - start) * part if self.shape == "linear" else start ** (1 - part))
+        start, progress = self._start_factor(), epoch / self.epochs
+        return float(start + (1 - start) * progress if self.shape == "linear" else start ** (1 - progress))
 
-    def _first(self) -> float:
+    def _start_factor(self) -> float:
         if self.start is not None:
             return self.start
         others = self._product.owners if self._product is not None else []

@@ -1,4 +1,4 @@
-"""How noisy the gradient is."""
+"""The gradient noise scale."""
 
 import math
 from typing import Any
@@ -6,31 +6,31 @@ from typing import Any
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
-from tfdist.callbacks._parts.steering import Steering
+from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.comm.process_group import is_ours
+from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.gradient_hook import trace_again
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.runner import runner_of
 
 
-class NoiseScaleMonitor(Steering):
-    """Adds the simple noise scale of the gradient to the logs, as `noise_scale`: the batch up to which larger ones pay.
+class NoiseScaleMonitor(ControlCallback):
+    """Logs the simple gradient noise scale as `noise_scale`: an estimate of the critical batch size.
 
     ```
-    noise_scale = tr(covariance of one row's gradient) / |gradient|^2        in rows
+    noise_scale = tr(covariance of one sample's gradient) / |gradient|^2        in samples
     ```
 
-    A batch much smaller than it makes steps that are mostly noise, and twice the batch twice the progress; one much larger is
-    wasted. It costs no extra pass: the gradients of the replicas are the small batches, their sum is the large one, and the moving
-    averages of both parts are kept separately, since their ratio alone would be biased. `BatchSizeRamp("noise_scale")` follows it;
-    put this one before it.
+    Far below it, updates are mostly noise and twice the batch gives twice the progress; far above it, samples are wasted. It needs
+    no extra pass: the replicas' gradients are the small batches, and their sum is the large one. Numerator and denominator have
+    separate moving averages, since averaging their ratio would be biased. Put it before `BatchSizeRamp("noise_scale")`.
 
     Args:
-        smoothing: What stays of the averages in each update, in [0, 1). Defaults to 0.99.
+        smoothing: The decay of the moving averages per update, in [0, 1). Defaults to 0.99.
 
     Raises:
-        ValueError: If `smoothing` is outside its range; in `fit`, if the strategy is another one, has one replica, or lets ranks
-            exchange less often.
+        ValueError: If `smoothing` is out of range; in `fit`, unless a `HierarchicalStrategy` all-reduces 2 or more replicas each
+            step.
 
     Example:
         >>> monitor = NoiseScaleMonitor(smoothing=0.9)
@@ -38,11 +38,11 @@ class NoiseScaleMonitor(Steering):
         120.0
 
     Reference:
-        McCandlish, Kaplan, Amodei et al. 2018, arXiv 1812.06162, appendix A.1, with replicas of different numbers of rows.
+        McCandlish, Kaplan, Amodei et al. 2018, arXiv 1812.06162, appendix A.1, extended to replicas with unequal batch sizes.
 
     Limits:
-        Optimizers that do not sum whole gradients, such as `DGC`, are not measured, and the value is then not a number. Gradients
-        that are scaled for half precision are measured as they are; the scale is in both parts.
+        With optimizers that do not all-reduce dense gradients, such as `DGC`, the value is NaN. Loss-scaled gradients are measured
+        as they are: the scale cancels in the ratio.
     """
 
     needs_all_ranks = True
@@ -51,39 +51,40 @@ class NoiseScaleMonitor(Steering):
         super().__init__()
         check_number("smoothing", smoothing, lambda s: 0 <= s < 1, "a number in [0, 1)")
         self.smoothing = smoothing
-        self._meter: Any = None  # a `NoiseScaleMeter` once `fit` has begun
+        self._meter: NoiseScaleMeter | None = None
 
     @staticmethod
     def noise_scale(noise: float, signal: float) -> float:
-        """The ratio; infinite where the gradient cannot be told from noise."""
+        """The ratio; infinite if the gradient is indistinguishable from noise."""
         return max(0.0, noise) / signal if signal > 0 else math.inf
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        strategy: Any = self.model.distribute_strategy
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
+        strategy = self.model.distribute_strategy
         replicas = int(strategy.num_replicas_in_sync)
         if replicas < 2 or not is_ours(strategy):
-            raise ValueError(
-                "The noise scale is measured between the replicas of a HierarchicalStrategy, which must be two or more. Received: "
-                f"{type(strategy).__name__} with {replicas}."
+            raise UnsupportedError(
+                "The noise scale needs a HierarchicalStrategy with two or more replicas.",
+                strategy=type(strategy).__name__,
+                replicas=replicas,
             )
         elements = sum(int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables)
         self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(elements, self.smoothing)
         trace_again(self.model)
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        if batch == 0:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
+        if batch == 0 and self._meter is not None:
             self._meter.batches.assign(float(batches_of_update(self.model.optimizer)[1]))
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        if logs is not None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
+        if logs is not None and self._meter is not None:
             noise, signal, updates = (float(v.numpy()) for v in (self._meter.noise, self._meter.signal, self._meter.updates))
             logs["noise_scale"] = self.noise_scale(noise, signal) if updates else math.nan
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         runner_of(self.model.distribute_strategy).noise_scale_meter = None
         self.model.train_function = None
 
-    def get_state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, object]:
         if self._meter is None:
             return {}
         return {name: float(getattr(self._meter, name).numpy()) for name in ("noise", "signal", "updates")}

@@ -1,19 +1,19 @@
-"""From one optimizer to another, step by step."""
+"""A gradual switch from one optimizer to another."""
 
 import math
 from collections.abc import Sequence
-from typing import Any
 
 from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
-from tfdist.callbacks._parts.steering import Steering
+from tfdist.callbacks._parts.control_callback import ControlCallback
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 
 
 @accepts_old_arguments
-class OptimizerHandover(Steering):
-    """Hands training over from one optimizer to another: `tfdist.optimizers.RMSpropToSGD`, or any two in a `Blend`.
+class OptimizerHandover(ControlCallback):
+    """Switches gradually from one optimizer to another: within `tfdist.optimizers.RMSpropToSGD`, or any two in a `Blend`.
 
     ```
     share of the second    0.5 * exp(2 * (e - center) / period), then 0.5 + (e - center) / period, then 1        e: epochs
@@ -23,14 +23,12 @@ class OptimizerHandover(Steering):
     The share is set before each step. `logs["sgd_share"]`, or `logs["second_share"]`, is that of the epoch's last batch.
 
     Args:
-        center_epoch: Where both have one half, 0 or more. Defaults to 10.
-        period_epochs: Twice as many as the second half takes, above 0. Defaults to 5.
-        interval_epochs: `(start, end)`, between which the share rises in a line, instead of the other two; equal for a change at
-            once. Defaults to `None`.
+        center_epoch: The epoch at which both shares are one half, 0 or more. Defaults to 10.
+        period_epochs: Twice the number of epochs from there to the end of the switch, above 0. Defaults to 5.
+        interval_epochs: `(start, end)` of a linear rise, instead of the other two; equal for an abrupt switch. Defaults to `None`.
 
     Raises:
-        ValueError: If a number is outside its range; in `fit`, if the optimizer is another one, or the steps of an epoch are not
-            known.
+        ValueError: If a number is out of range; in `fit`, with any other optimizer, or if the steps per epoch are unknown.
 
     Example:
         >>> handover = OptimizerHandover(center_epoch=4, period_epochs=2)
@@ -50,32 +48,34 @@ class OptimizerHandover(Steering):
         check_number("period_epochs", period_epochs, lambda p: p > 0, "a number of epochs above 0")
         interval = None if interval_epochs is None else tuple(interval_epochs)
         if interval is not None and not (len(interval) == 2 and 0 <= interval[0] <= interval[1]):
-            raise ValueError(f"`interval_epochs` must be two, a start and an end that do not fall. Received: {interval_epochs=}.")
+            raise InvalidArgumentError(
+                "`interval_epochs` must be (start, end) with 0 <= start <= end.", interval_epochs=interval_epochs
+            )
         self.center_epoch, self.period_epochs, self.interval_epochs = center_epoch, period_epochs, interval
         self._last, self._name, self._optimizer = 0.0, "", None
 
     def share(self, epoch: float) -> float:
-        """The share of the second optimizer at a place in training."""
+        """The share of the second optimizer at a training position, in epochs."""
         if self.interval_epochs is not None:
             start, end = self.interval_epochs
             return float(epoch >= end) if epoch >= end or epoch <= start else (epoch - start) / (end - start)
         periods = (epoch - self.center_epoch) / self.period_epochs
         return 0.5 * math.exp(2 * periods) if periods < 0 else min(1.0, 0.5 + periods)
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         optimizers = nested(self.model.optimizer)
         found = [(name, each) for each in optimizers for name in ("sgd_share", "second_share") if hasattr(each, name)]
         if not found:
-            raise ValueError(
-                "`OptimizerHandover` is for tfdist.optimizers.RMSpropToSGD, which is both optimizers, or for any two in "
-                f"tfdist.optimizers.Blend(first, second). Received: {type(innermost(self.model.optimizer)).__name__}."
+            raise UnsupportedError(
+                "`OptimizerHandover` needs tfdist.optimizers.RMSpropToSGD or tfdist.optimizers.Blend(first, second).",
+                optimizer=type(innermost(self.model.optimizer)).__name__,
             )
         self._name, self._optimizer = found[0]
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._last = self.share(self.place_of_update(batch))
         unwrap(getattr(self._optimizer, self._name)).assign(self._last)
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None:
             logs[self._name] = self._last

@@ -1,4 +1,4 @@
-"""An optimizer that forgets."""
+"""Restarts of the optimizer state."""
 
 import logging
 from collections.abc import Sequence
@@ -7,36 +7,35 @@ from typing import Any
 from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.slots import check_forgetting, forget
 from tfdist.arguments import check_number
+from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.plateau import Plateau
-from tfdist.callbacks._parts.steering import Steering
+from tfdist.errors import InvalidArgumentError
 
 _log = logging.getLogger(__name__)
 
 
 @accepts_old_arguments
-class OptimizerRestart(Steering):
-    """Sets what an optimizer remembers of past gradients to what it was at first, at the beginning of some epochs.
+class OptimizerRestart(ControlCallback):
+    """Resets the optimizer state to its initial values at the start of some epochs.
 
     ```
-    v = 0     of momentum;     m = 0, v = 0, t = 0     of Adam and its kin
+    v = 0     of momentum;     m = 0, v = 0, t = 0     of Adam-like optimizers
     ```
 
-    Weights, the learning rate, averages of weights and batches that wait for a step stay. With `CosineAnnealing`, restart both at
-    the same epochs.
+    Weights, the learning rate, weight averages (EMA) and accumulated gradients stay. With `CosineAnnealing`, restart both at the
+    same epochs.
 
     Args:
-        epochs: At these epochs. Give one of `epochs`, `every_epochs` and `monitor`.
-        every_epochs: At every n-th epoch, 1 or more; not at epoch 0.
-        monitor: A name in the logs: after it has not fallen for `patience` epochs.
-        patience: Epochs, 1 or more, for `monitor`. Defaults to 3.
-        slots: Regular expressions: of what is remembered, those whose variable's name they are found in, such as "velocity". Then t
-            stays. Defaults to `None`: all.
-        residuals: Whether `DGC` forgets too what it has not sent, and with it the gradients of up to a thousand steps. Defaults to
-            `False`.
+        epochs: Restart at these epochs. Give exactly one of `epochs`, `every_epochs` and `monitor`.
+        every_epochs: Restart at every n-th epoch, 1 or more, but not at epoch 0.
+        monitor: Restart when this log has not decreased for `patience` epochs.
+        patience: The patience of `monitor` in epochs, 1 or more. Defaults to 3.
+        slots: Regular expressions, such as "velocity": reset only the state whose name matches, and not t. Defaults to `None`: all.
+        residuals: Whether to reset the residuals of `DGC` too, which hold gradients of up to a thousand steps. Defaults to `False`.
 
     Raises:
-        ValueError: If not exactly one of the three is given, or a number is outside its range; in `fit`, if nothing has such a
-            name, or if the optimizer is of Adam's kin and has a schedule or `use_ema`, which go by t.
+        ValueError: Unless exactly one of the three is given, or if a number is out of range; in `fit`, if no state matches `slots`,
+            or an Adam-like optimizer has a schedule or `use_ema`, which depend on t.
 
     Example:
         >>> history = model.fit(x, y, epochs=3, verbose=0, callbacks=[OptimizerRestart(epochs=[2])])
@@ -57,13 +56,16 @@ class OptimizerRestart(Steering):
     ) -> None:
         super().__init__()
         if sum(each is not None for each in (epochs, every_epochs, monitor)) != 1:
-            raise ValueError(
-                f"Give one of `epochs`, `every_epochs` and `monitor`. Received: {epochs=}, {every_epochs=}, {monitor=}."
+            raise InvalidArgumentError(
+                "Give exactly one of `epochs`, `every_epochs` and `monitor`.",
+                epochs=epochs,
+                every_epochs=every_epochs,
+                monitor=monitor,
             )
         if every_epochs is not None:
             check_number("every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more")
         if isinstance(slots, str):
-            raise ValueError(f"`slots` must be a list of regular expressions, not one string. Received: slots={slots!r}.")
+            raise InvalidArgumentError("`slots` must be a list of regular expressions, not one string.", slots=slots)
         self.epochs = None if epochs is None else list(epochs)
         self.slots = None if slots is None else list(slots)
         self.every_epochs, self.residuals = every_epochs, residuals
@@ -71,25 +73,21 @@ class OptimizerRestart(Steering):
         self._plateau = Plateau(monitor or "", patience)
         self._is_due = False
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         if self.slots is None:
             check_forgetting(self.model.optimizer)
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        at = (
-            epoch in self.epochs
-            if self.epochs is not None
-            else bool(self.every_epochs and epoch and epoch % self.every_epochs == 0)
-        )
-        if at or self._is_due:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
+        is_periodic = self.every_epochs and epoch and epoch % self.every_epochs == 0
+        if self._is_due or is_periodic or epoch in (self.epochs or ()):
             self._restart(epoch)
         self._is_due = False
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if self._plateau.monitor:
             self._is_due = self._plateau.is_reached(logs or {})
 
-    def get_state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, object]:
         return {"is_due": self._is_due, "plateau": self._plateau.state}
 
     def set_state(self, state: dict[str, Any]) -> None:
@@ -98,8 +96,8 @@ class OptimizerRestart(Steering):
 
     def _restart(self, epoch: int) -> None:
         model = self.model
-        forgotten = forget(model.optimizer, model.distribute_strategy, self.slots, () if self.residuals else ("residual",))
-        if self.slots is not None and not forgotten and int(model.optimizer.iterations.numpy()):
-            raise ValueError(f"Nothing that the optimizer remembers has such a name. Received: slots={list(self.slots)}.")
+        reset = forget(model.optimizer, model.distribute_strategy, self.slots, () if self.residuals else ("residual",))
+        if self.slots is not None and not reset and int(model.optimizer.iterations.numpy()):
+            raise InvalidArgumentError("No variable of the optimizer state matches `slots`.", slots=self.slots)
         if getattr(model.distribute_strategy, "is_chief", True):
-            _log.info("Epoch %d: the optimizer forgets %d variables.", epoch, len(forgotten))
+            _log.info("Epoch %d: %d variables of the optimizer state are reset.", epoch, len(reset))

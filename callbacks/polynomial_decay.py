@@ -1,4 +1,4 @@
-"""A learning rate that falls along a power."""
+"""Polynomial learning rate decay."""
 
 from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist.arguments import check_number
@@ -7,7 +7,7 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 @accepts_old_arguments
 class PolynomialDecay(RateFactor):
-    """Lets the rate fall to a part of it along a power, as recipes for LARS do.
+    """Polynomial decay of the learning rate, as in recipes for LARS.
 
     ```
     f = minimum + (1 - minimum) * (1 - (e - start_epoch) / (epochs - start_epoch))^power
@@ -15,14 +15,14 @@ class PolynomialDecay(RateFactor):
     ```
 
     Args:
-        epochs: Where the fall ends, after `start_epoch`.
-        power: Above 0; 1 is a straight line. Defaults to 2.
+        epochs: The epoch at which the decay ends, after `start_epoch`.
+        power: Above 0; 1 is linear. Defaults to 2.
         minimum: The last factor, in [0, 1]. Defaults to 0.
-        start_epoch: Where it begins, for a warm-up. Defaults to 0.
+        start_epoch: The epoch at which it starts, which leaves room for a warm-up. Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        ValueError: If an argument is out of range.
 
     Example:
         >>> decay = PolynomialDecay(epochs=10, start_epoch=2)
@@ -44,5 +44,5 @@ class PolynomialDecay(RateFactor):
         self.epochs, self.power, self.minimum, self.start_epoch = epochs, power, minimum, start_epoch
 
     def factor(self, epoch: float) -> float:
-        part = min(1.0, max(0.0, (epoch - self.start_epoch) / (self.epochs - self.start_epoch)))
-        return float(self.minimum + (1 - self.minimum) * (1 - part) ** self.power)
+        progress = min(1.0, max(0.0, (epoch - self.start_epoch) / (self.epochs - self.start_epoch)))
+        return float(self.minimum + (1 - self.minimum) * (1 - progress) ** self.power)

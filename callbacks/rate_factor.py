@@ -1,39 +1,41 @@
-"""What callbacks of the learning rate have in common."""
+"""The base class of learning rate callbacks, and the product of their factors."""
 
 from __future__ import annotations
 
 import abc
 import math
 import weakref
+from collections.abc import Callable
 from typing import Any, ClassVar
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import make_mover, rate_variable, velocities
 from tfdist._compat.variables import read_number, write_number
-from tfdist.callbacks._parts.steering import Steering
+from tfdist.callbacks._parts.control_callback import ControlCallback
+from tfdist.errors import InvalidArgumentError
 
-# What a float32 variable gives back of the number that it was given.
-_SAME = 1e-6
+_TOLERANCE = 1e-6  # the relative rounding error of a float32 variable
 
 
-class RateFactor(Steering, abc.ABC):
-    """Multiplies the learning rate by a factor of its own.
+class RateFactor(ControlCallback, abc.ABC):
+    """The base class of learning rate schedules: callbacks that each multiply the rate by a factor.
 
     ```
-    rate at place e  =  base * product over the callbacks of factor(e)         e: epochs, a fraction within one
+    rate at position e =  base * product over the callbacks of factor(e)         e: epochs, a fraction within one
     ```
 
-    The order of the callbacks does not matter. The base is what the optimizer was given; between epochs, and after `fit`, the
-    optimizer holds the base. `e` is what `fit` is told: it goes on from `initial_epoch`, whatever the optimizer has counted before.
-    It is that of the next update: batches whose gradients are added up have one rate, and so have the `steps_per_execution` batches
-    that Keras runs at once. At the end of an epoch `logs["learning_rate"]` is the rate of its last batch.
+    The order of the callbacks does not matter. The base is the rate that the optimizer was given; it holds that rate between epochs
+    and after `fit`. `e` comes from `fit`: it starts at `initial_epoch`, whatever the optimizer's iteration count. It is the
+    position of the next update, so accumulated batches share one rate, as do the batches of one `steps_per_execution`. At the end
+    of an epoch `logs["learning_rate"]` is the rate of its last batch.
 
     Args:
-        momentum_correction: When the rate changes, whether velocities that have the old rate in them (SGD, RMSprop, LARS) are
-            multiplied by new / old.
+        momentum_correction: Whether velocities that contain the rate (SGD, RMSprop, LARS) are multiplied by new / old when it
+            changes.
 
     Raises:
-        ValueError: In `fit`, if the optimizer's rate is a schedule, two callbacks of one class are given, or the steps of an epoch
-            are not known.
+        ValueError: In `fit`, if the optimizer has a schedule, a class of callback is given twice, or the steps per epoch are
+            unknown.
 
     Example:
         >>> class FromEpochTwo(RateFactor):
@@ -51,107 +53,106 @@ class RateFactor(Steering, abc.ABC):
 
     @abc.abstractmethod
     def factor(self, epoch: float) -> float:
-        """The factor at a place in training."""
+        """The factor at a training position, in epochs."""
 
-    def get_state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, object]:
         return {} if self._product is None else self._product.get_state()
 
     def set_state(self, state: dict[str, Any]) -> None:
         if self._product is not None:
             self._product.set_state(state)
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         product = RateProduct.of_models.get(self.model)
         if product is not None and product.params is not self.params:
-            product.rest()  # its fit was interrupted
+            product.restore_base()  # its fit was interrupted
             product = None
         self._product = RateProduct.of_models[self.model] = product or RateProduct(self.model.optimizer, self.params)
-        self._product.join(self)
+        self._product.add(self)
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._product is not None:
             self._product.move_to(self._epoch, batch)
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if self._product is None:
             return
         if logs is not None:
             logs["learning_rate"] = self._product.rate
-        self._product.rest()
+        self._product.restore_base()
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._product is not None:
-            self._product.rest()
+            self._product.restore_base()
         self._product = None
         RateProduct.of_models.pop(self.model, None)
 
 
 class RateProduct:
-    """The learning rate of a model during one `fit`: the base between epochs, so that files written there hold the base.
+    """The learning rate of a model during one `fit`. Between epochs it is the base rate, so that saved files hold that.
 
-    Callbacks of Keras that set the rate between epochs, such as `ReduceLROnPlateau`, set the base.
+    Keras callbacks that set the rate between epochs, such as `ReduceLROnPlateau`, set the base.
     """
 
-    of_models: ClassVar[weakref.WeakKeyDictionary[Any, RateProduct]] = weakref.WeakKeyDictionary()
+    # Process-wide, since callbacks have no other way to find each other.
+    of_models: ClassVar[weakref.WeakKeyDictionary[keras.Model, RateProduct]] = weakref.WeakKeyDictionary()
 
-    def __init__(self, optimizer: Any, params: dict[str, Any]) -> None:
+    def __init__(self, optimizer: keras.optimizers.Optimizer, params: dict[str, object]) -> None:
         self._optimizer, self.params = optimizer, params  # Keras gives all callbacks of a `fit` the same `params`
         self._variable = rate_variable(optimizer)
         self.owners: list[RateFactor] = []
-        # That of the last batch.
-        self.rate = self._base = read_number(self._variable)
-        self._place: tuple[int, int] | None = None
-        # What velocities are in proportion to: the rate without the factors that do not want them corrected.
+        self.rate = self._base = read_number(self._variable)  # `rate` is that of the last batch
+        self._position: tuple[int, int] | None = None
+        # The rate that velocities are proportional to: it omits the factors without momentum correction.
         self._in_velocities: float | None = None
-        self._mover: Any = None
+        self._mover: Callable[[float, float], None] | None = None
 
-    def join(self, owner: RateFactor) -> None:
-        """Adds a factor."""
-        name = type(owner).__name__
+    def add(self, owner: RateFactor) -> None:
+        """Adds a callback's factor."""
         if any(type(other) is type(owner) for other in self.owners):
-            raise ValueError(f"Each factor of the learning rate has one owner. Received: {name} twice in `callbacks`.")
+            raise InvalidArgumentError("Give `fit` only one learning rate callback of each class.", duplicate=type(owner).__name__)
         self.owners.append(owner)
 
     def move_to(self, epoch: int, batch: int) -> None:
-        """Sets the rate of a batch; only the first of several calls for the same batch does anything."""
-        if self._place == (epoch, batch):
+        """Sets the rate of a batch; repeated calls for the same batch do nothing."""
+        if self._position == (epoch, batch):
             return
-        self._take_over()
-        self._place = (epoch, batch)
+        self._adopt_external_rate()
+        self._position = (epoch, batch)
         needs_steps = any(owner.needs_steps for owner in self.owners)
         position = self.owners[0].place_of_update(batch) if needs_steps else float(epoch)
         factors = {owner: owner.factor(position) for owner in self.owners}
         corrected = self._base * math.prod(factor for owner, factor in factors.items() if owner.momentum_correction)
         self.rate = self._base * math.prod(factors.values())
         before, self._in_velocities = self._in_velocities, corrected
-        if before and abs(corrected - before) > _SAME * before:
+        if before and abs(corrected - before) > _TOLERANCE * before:
             self._mover = self._mover or make_mover(self._variable, velocities(self._optimizer))
             self._mover(self.rate, corrected / before)
         else:
             write_number(self._variable, self.rate)
 
-    def rest(self) -> None:
-        """Gives the optimizer its base rate."""
-        self._take_over()
-        if self._place is not None:
+    def restore_base(self) -> None:
+        """Sets the optimizer back to its base rate."""
+        self._adopt_external_rate()
+        if self._position is not None:
             write_number(self._variable, self._base)
-        self._place = None
+        self._position = None
 
-    def get_state(self) -> dict[str, Any]:
-        """What a checkpoint keeps: in the middle of an epoch the optimizer's own variable does not hold the base."""
-        return {"in_velocities": self._in_velocities, "base": None if self._place is None else self._base}
+    def get_state(self) -> dict[str, object]:
+        """The state to save in a checkpoint: within an epoch, the optimizer's variable does not hold the base rate."""
+        return {"in_velocities": self._in_velocities, "base": None if self._position is None else self._base}
 
     def set_state(self, state: dict[str, Any]) -> None:
-        """Goes on from what `get_state` returned."""
+        """Restores the result of `get_state`."""
         self._in_velocities = state.get("in_velocities")
-        if self._place is None:
+        if self._position is None:
             if state.get("base") is not None:
                 write_number(self._variable, state["base"])
             self._base = read_number(self._variable)
 
-    def _take_over(self) -> None:
-        """Makes what another callback has set the base: a rate between epochs, and the change of a rate within one."""
+    def _adopt_external_rate(self) -> None:
+        """Updates the base if another callback has set the rate: to that rate between epochs, in proportion within one."""
         found = read_number(self._variable)
-        now = self.rate if self._place is not None else self._base
-        if abs(found - now) > _SAME * abs(now):
-            self._base = found if self._place is None or now == 0 else self._base * found / now
+        now = self.rate if self._position is not None else self._base
+        if abs(found - now) > _TOLERANCE * abs(now):
+            self._base = found if self._position is None or now == 0 else self._base * found / now

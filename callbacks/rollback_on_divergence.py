@@ -1,4 +1,4 @@
-"""Training that goes back when it has gone wrong."""
+"""Rollback to the last good state when the loss diverges."""
 
 import logging
 import math
@@ -9,48 +9,48 @@ from tfdist.arguments import check_number
 from tfdist.callbacks._parts.rollback_point import RollbackPoint
 from tfdist.callbacks.rate_factor import RateFactor, RateProduct
 from tfdist.compatibility import check_compatible, Feature
+from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import data_position, go_back
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
-# Of a moving average with the smoothing 0.9, after which its start counts for a third.
-_SMOOTHING, _LEAST = 0.9, 10
+# After 10 losses, the start of a moving average with this smoothing has a weight of a third.
+_SMOOTHING, _MIN_LOSSES = 0.9, 10
 
 
-class _Kept(NamedTuple):
+class _Snapshot(NamedTuple):
     epoch: int
     batch: int
     values: RollbackPoint
-    rate: dict[str, Any] | None
-    position: Any
+    rate: dict[str, object] | None
+    position: object
 
 
 class RollbackOnDivergence(RateFactor):
-    """Goes back to the last good state when the loss is NaN or infinite, or, if you like, far above what it was.
+    """Rolls training back to the last good state when the loss is NaN or infinite or, optionally, spikes.
 
     ```
-    every n batches, and where an epoch begins:    keep weights, slots, loss scale, and the place in the data
-    after a batch:                                 its loss is good: what was kept is good; else go back to what is
+    every n batches, and as an epoch starts:    snapshot the weights, optimizer state, loss scale and data position
+    after a batch:                              a good loss marks the snapshot as good; a bad one restores the last good one
     ```
 
-    Losses are those of the whole batch, the same on all ranks, so that all go back together. What is kept stays on the devices. The
-    epoch has as many steps as before, and its metrics begin anew with the step after. `logs["rollbacks"]` counts.
+    The loss is that of the global batch, so all ranks roll back together. Snapshots stay on the devices. The epoch keeps its number
+    of steps, and its metrics are reset. `logs["rollbacks"]` is the count so far.
 
     Args:
-        threshold: A batch's loss above this many times the best of its moving average has diverged, above 1: 10 where losses stay
-            well above 0, since a model that is nearly always right has batches far above its mean. Defaults to `None`: only NaN and
-            infinity have.
-        every_steps: How many batches lie between two states that are kept, 1 or more. Defaults to 100.
-        skip_batches: Whether the data go on behind the batch that diverged: the same state and the same batches would lead there
-            again (Chowdhery et al., 2022, section 5.1). Else the batches since the good state come again. Defaults to `True`.
-        rate_factor: The learning rate is multiplied by it each time, in (0, 1]. Defaults to 1.
-        max_rollbacks: How often, 1 or more, before training ends with an error. Defaults to 3.
+        threshold: Above 1: a batch has diverged if its loss exceeds this multiple of the best moving average. Use 10 if losses stay
+            well above 0; a nearly perfect model has batches far above its mean. Defaults to `None`: only NaN and infinity.
+        every_steps: The number of batches between snapshots, 1 or more. Defaults to 100.
+        skip_batches: Whether to continue after the batch that diverged, since the same state and batches would diverge again
+            (Chowdhery et al., 2022, section 5.1). Otherwise the batches since the snapshot are replayed. Defaults to `True`.
+        rate_factor: Multiplies the learning rate at each rollback, in (0, 1]. Defaults to 1.
+        max_rollbacks: The number of rollbacks, 1 or more, after which training fails. Defaults to 3.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If a number is outside its range; in `fit`, if ranks do not exchange in every step.
+        ValueError: If a number is out of range; in `fit`, if ranks do not all-reduce in every step.
         RuntimeError: In `fit`, if training diverges once more.
 
     Example:
@@ -59,9 +59,9 @@ class RollbackOnDivergence(RateFactor):
         [0]
 
     Limits:
-        A dataset that calls Python, or one of another strategy, cannot go back: its data go on. Arrays that Keras shuffles are
-        shuffled anew. A state of the epoch before is used if the first batch of an epoch diverges; the data go on then, too. The
-        size of the batch is that of the epoch, and stays.
+        A dataset that calls Python, or one of another strategy, cannot be rewound, and continues. Arrays that Keras shuffles are
+        reshuffled. If the first batch of an epoch diverges, a snapshot of the previous epoch is used and the data continue too. The
+        batch size stays that of the epoch.
     """
 
     needs_steps = False
@@ -86,17 +86,17 @@ class RollbackOnDivergence(RateFactor):
         self.rate_factor, self.max_rollbacks = rate_factor, max_rollbacks
         self.rollbacks = 0
         self._divergence = Divergence(threshold)
-        self._newest: _Kept | None = None
-        self._good: _Kept | None = None
-        # Ranks that join are told these, so that they keep with the others, and go back to no state that the others do not have.
+        self._newest: _Snapshot | None = None
+        self._good: _Snapshot | None = None
+        # Joining workers receive these, so that they take snapshots with the others and never restore one that the others lack.
         self._kept_at, self._is_new = 0, False
-        # Logs are means since metrics were reset: after how many batches of the epoch, and what they were there.
+        # Logs are running means: the batch at which metrics were reset, the batches since, and their mean loss.
         self._first, self._seen, self._mean = 0, 0, 0.0
 
     def factor(self, epoch: float) -> float:
         return self.rate_factor**self.rollbacks
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         check_compatible(pipeline_features(self.model), {Feature.ROLLBACK: True})
         self.rollbacks, self._divergence = 0, Divergence(self.threshold)
         if self.rate_factor < 1:
@@ -106,33 +106,33 @@ class RollbackOnDivergence(RateFactor):
             build_optimizer(self.model)
         runner_of(strategy).updater.release(self.model.optimizer)  # a snapshot holds only this rank's shard
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
         self._first, self._seen, self._mean = 0, 0, 0.0
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         super().on_train_batch_begin(batch, logs)
         is_due = self._newest is None or batch == 0 or batch - self._kept_at >= self.every_steps
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
-            self._newest, self._kept_at, self._is_new = self._keep(batch), batch, True
+            self._newest, self._kept_at, self._is_new = self._take_snapshot(batch), batch, True
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         loss = self._loss_of_batch(batch, logs or {})
         if self._divergence.is_reached(loss):
-            self._go_back(batch, loss)
+            self._roll_back(batch, loss)
         elif self._is_new:
             self._good, self._is_new = self._newest, False
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_end(epoch, logs)
         if logs is not None:
             logs["rollbacks"] = self.rollbacks
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_end(logs)
         self._newest = self._good = None
 
-    def get_state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, object]:
         return {**super().get_state(), "rollbacks": self.rollbacks, "divergence": self._divergence.state}
 
     def set_state(self, state: dict[str, Any]) -> None:
@@ -140,24 +140,24 @@ class RollbackOnDivergence(RateFactor):
         self.rollbacks = int(state["rollbacks"])
         self._divergence.state = state["divergence"]
 
-    def _loss_of_batch(self, batch: int, logs: dict[str, Any]) -> float:
-        """The mean over the batches since the last call."""
+    def _loss_of_batch(self, batch: int, logs: dict[str, float]) -> float:
+        """The mean loss of the batches since the last call."""
         if "loss" not in logs:
-            raise ValueError(f"`RollbackOnDivergence` looks at the loss, which must be in the logs. Received: {sorted(logs)}.")
+            raise UnsupportedError("`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs))
         mean, seen = float(logs["loss"]), batch + 1 - self._first
         loss = (mean * seen - self._mean * self._seen) / (seen - self._seen)
         self._mean, self._seen = mean, seen
         return loss
 
-    def _keep(self, batch: int) -> _Kept:
+    def _take_snapshot(self, batch: int) -> _Snapshot:
         product = RateProduct.of_models.get(self.model)
         rate = None if product is None else product.get_state()
-        return _Kept(self._epoch, batch, RollbackPoint(self.model), rate, None if self.skip_batches else data_position())
+        return _Snapshot(self._epoch, batch, RollbackPoint(self.model), rate, None if self.skip_batches else data_position())
 
-    def _go_back(self, batch: int, loss: float) -> None:
+    def _roll_back(self, batch: int, loss: float) -> None:
         if self._good is None or self.rollbacks >= self.max_rollbacks:
             raise RuntimeError(
-                "Training diverges again and again, or from its first batch: look at the data, or try a lower learning rate. "
+                "Training diverges repeatedly, or from its first batch: check the data, or try a lower learning rate. "
                 f"Received: max_rollbacks={self.max_rollbacks}, loss={loss} in epoch {self._epoch}, batch {batch}, after "
                 f"{self.rollbacks} rollbacks."
             )
@@ -165,19 +165,19 @@ class RollbackOnDivergence(RateFactor):
         good.values.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
-        again = go_back(good.position)
+        is_rewound = go_back(good.position)
         self.model.reset_metrics()
         self._first, self._seen, self._mean = batch + 1, 0, 0.0
         self._newest, self._is_new = None, False
         if getattr(self.model.distribute_strategy, "is_chief", True):
             _log.warning(
-                "Epoch %d, batch %d: the loss is %g. Training goes back to epoch %d, batch %d; the data %s.",
-                self._epoch, batch, loss, good.epoch, good.batch, "come again" if again else "go on",
+                "Epoch %d, batch %d: the loss is %g. Rolling back to epoch %d, batch %d; the data %s.",
+                self._epoch, batch, loss, good.epoch, good.batch, "are replayed" if is_rewound else "continue",
             )  # fmt: skip
 
 
 class Divergence:
-    """Compares each loss with the best of their moving average; None as the threshold is for NaN and infinity only.
+    """Detects NaN, infinity and, with a threshold, losses far above the best value of their moving average.
 
     Example:
         >>> divergence = Divergence(threshold=3.0)
@@ -187,16 +187,15 @@ class Divergence:
 
     def __init__(self, threshold: float | None) -> None:
         self._threshold = threshold
-        # What a checkpoint keeps.
-        self.state = {"sum": 0.0, "count": 0, "best": math.inf}
+        self.state = {"sum": 0.0, "count": 0, "best": math.inf}  # saved in checkpoints
 
     def is_reached(self, loss: float) -> bool:
-        """Whether this loss has diverged; else it joins the average."""
+        """Whether this loss has diverged; if not, it enters the average."""
         total, count, best = (self.state[name] for name in ("sum", "count", "best"))
         if not math.isfinite(loss) or (self._threshold is not None and loss > self._threshold * abs(best)):
             return True
         total, count = _SMOOTHING * total + (1 - _SMOOTHING) * loss, count + 1
-        if count >= _LEAST:
+        if count >= _MIN_LOSSES:
             best = min(best, total / (1 - _SMOOTHING**count))
         self.state = {"sum": total, "count": count, "best": best}
         return False

@@ -1,27 +1,27 @@
-"""A learning rate that falls at some epochs."""
+"""Step decay of the learning rate."""
 
 import itertools
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from tfdist.arguments import check_number
 from tfdist.callbacks.rate_factor import RateFactor
+from tfdist.errors import InvalidArgumentError
 
 
 class StepDecay(RateFactor):
-    """Multiplies the rate at some epochs, and keeps it in between.
+    """Step decay: multiplies the learning rate at some epochs, and holds it constant in between.
 
     ```
     f = product of the factors of all epochs up to now
     ```
 
     Args:
-        factors: `{epoch: factor}`, epochs rising, factors above 0.
+        factors: `{epoch: factor}`, with increasing epochs and factors above 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If epochs do not rise, or a number is outside its range.
+        ValueError: If epochs do not increase, or a number is out of range.
 
     Example:
         >>> decay = StepDecay({30: 0.1, 60: 0.1, 80: 0.1})
@@ -43,14 +43,14 @@ class StepDecay(RateFactor):
         return math.prod((factor for start, factor in self.factors.items() if epoch >= start), start=1.0)
 
 
-def check_epoch_factors(name: str, factors: Any, holds: Callable[[float], bool], rule: str) -> dict[int, float]:
-    """Refuses what is no `{epoch: factor}` with rising epochs, and makes its numbers plain ones."""
+def check_epoch_factors(name: str, factors: object, holds: Callable[[float], bool], rule: str) -> dict[int, float]:
+    """Validates an `{epoch: factor}` mapping with increasing epochs, and converts it to plain numbers."""
     if not isinstance(factors, Mapping) or not factors:
-        raise ValueError(f"`{name}` must be a dictionary of an epoch's number and its factor. Received: {name}={factors!r}.")
+        raise InvalidArgumentError(f"`{name}` must be a non-empty dictionary of epochs and their factors.", **{name: factors})
     for epoch, factor in factors.items():
         if isinstance(epoch, bool) or not isinstance(epoch, int) or epoch < 0:
-            raise ValueError(f"Epochs in `{name}` must be whole numbers, 0 or more. Received: epoch {epoch!r}.")
+            raise InvalidArgumentError(f"Epochs in `{name}` must be integers of 0 or more.", epoch=epoch)
         check_number(f"{name}[{epoch}]", factor, holds, rule)
     if any(later <= earlier for earlier, later in itertools.pairwise(factors)):
-        raise ValueError(f"Epochs in `{name}` must rise, as training does. Received: {name}={dict(factors)}.")
+        raise InvalidArgumentError(f"Epochs in `{name}` must increase.", **{name: dict(factors)})
     return {int(epoch): float(factor) for epoch, factor in factors.items()}

@@ -1,4 +1,4 @@
-"""How long a step takes."""
+"""Step timing."""
 
 import math
 import statistics
@@ -9,7 +9,7 @@ from tfdist._compat.keras_version import keras
 
 
 def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
-    """How many steps Keras has taken at once: with `steps_per_execution` it tells the first and the last, also behind the end.
+    """The number of steps in one execution. With `steps_per_execution`, Keras may report a last step past the epoch's end.
 
     Example:
         >>> steps_taken(8, 11, {"steps": 10})
@@ -21,7 +21,7 @@ def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
 class StepTime(keras.callbacks.Callback):
     """Adds the median time of a training step to the logs of each epoch, as `step_time_s`.
 
-    The first step of a `fit` is left out, since it is compiled there. Give it before callbacks that read the logs.
+    The first step of a `fit` is excluded, since it includes tracing. Put it before callbacks that read the logs.
 
     Example:
         >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[StepTime()])
@@ -29,7 +29,7 @@ class StepTime(keras.callbacks.Callback):
         2
     """
 
-    is_replicated = True  # a worker that joins receives its numbers
+    is_replicated = True  # a joining worker receives its scalar attributes
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,20 +37,20 @@ class StepTime(keras.callbacks.Callback):
         self._start_s, self._first = 0.0, 0
         self._first_done = False
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._first_done = False
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._times_s = []
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._start_s, self._first = time.perf_counter(), batch
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._first_done:
             self._times_s.append((time.perf_counter() - self._start_s) / steps_taken(self._first, batch, self.params))
         self._first_done = True
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None:
             logs["step_time_s"] = statistics.median(self._times_s) if self._times_s else float("nan")

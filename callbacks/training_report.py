@@ -1,4 +1,4 @@
-"""What training did, as numbers and pictures."""
+"""A training report: metrics, throughput, and a breakdown of the step time."""
 
 import importlib.util
 import logging
@@ -15,7 +15,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import rate_now
 from tfdist.arguments import local_folder
-from tfdist.callbacks._parts.global_batch import step_rows
+from tfdist.callbacks._parts.global_batch import step_batch_size
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
 from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
@@ -27,49 +27,48 @@ from tfdist.integration.optimizers.loss_scale import scale_of
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
-_WORTH_TELLING = 0.1
-# Handing over a batch that is ready takes up to 1.5 ms on busy CPUs: much of a small model's step, and nobody can mend it.
-_HANDED_OVER_S = 0.002
+_INPUT_BOUND_SHARE = 0.1
+# Fetching a prefetched batch takes up to 1.5 ms on busy CPUs: much of a small model's step, and unavoidable.
+_FETCH_OVERHEAD_S = 0.002
 _PER_STEP = {"exchange_s", "handed_bytes"}  # counters that only grow
 
 
 class TrainingReport(keras.callbacks.Callback):
-    """Writes TensorBoard's scalars after each epoch, and `report.png` and `report.html` at the end.
+    """Writes TensorBoard scalars after each epoch, and `report.png` and `report.html` at the end.
 
     ```
-    logs of the epoch          loss, metrics, and what callbacks before this one in the list add
+    logs of the epoch          loss, metrics, and whatever earlier callbacks add
     learning_rate              that of the logs, or of the next batch
-    batch_size                 the rows of an update
-    updates                    of the optimizer, so far
-    step_s                     mean over the epoch's steps, without the first step of `fit`, which is compiled
+    batch_size                 samples per update
+    updates                    the optimizer's iterations so far
+    step_s                     mean over the epoch's steps, without the first step of `fit`, which is traced
       = input_s                  until the slowest rank had its batch
-      + wait_s                   until all ranks have met, whatever else one of them did
-      + wire_s                   sums that computing did not hide
-      + compute_s                the rest
-    input_rank                 of several ranks, the one that waited longest for its batches
-    rows_per_s                 of all ranks together
-    loss_scale                 in half precision
-    handed_bytes               of a step: what this rank has given to the engine to be summed or gathered, before compression
-    ranks, regroup_s           in elastic training: the processes, and how long steps have stood still since some were lost or came
-    exchanges, staleness       with `sync`: how often ranks have exchanged, and by how many steps gradients come later
-    exchange_s                 with `sync`: of a step, what this rank has waited for exchanges
+      + wait_s                   until all ranks reached the barrier, for any other reason
+      + wire_s                   all-reduce time that did not overlap with computation
+      + compute_s                the remainder
+    input_rank                 the rank that waited longest for its batches, if there are several
+    rows_per_s                 samples per second of all ranks together
+    loss_scale                 with mixed precision
+    handed_bytes               per step: what this rank gave the backend to all-reduce or all-gather, before compression
+    ranks, regroup_s           in elastic training: the number of processes, and how long reconfiguration has stalled the steps
+    exchanges, staleness       with `sync`: the number of synchronizations, and the delay of gradients in steps
+    exchange_s                 with `sync`: this rank's waiting time for synchronization, per step
     ```
 
-    Where more than a tenth of a step is input, and more than 2 ms, a line of the log says so, once, and what to do; so does
-    `report.html`.
+    If input takes more than a tenth of a step and more than 2 ms, one log line and `report.html` say so, with advice.
 
-    Put it last in the list. Give it to all ranks: rank 0 writes, or the next one if that is lost, and learns from the others where
-    their time went, which TensorBoard shows as a run for each. On rank 0 alone, waiting for their input is part of `wait_s`.
+    Put it last in the list, on all ranks. Rank 0 writes, or its successor if it is lost, and gathers the timings of the others,
+    which TensorBoard shows as one run each. If only rank 0 has the callback, waiting for their input counts as `wait_s`.
 
     Args:
-        directory: The folder; it is made if need be, and files of those names in it are replaced.
-        port: Where rank 0 serves the last numbers to Prometheus while `fit` runs: `http://HOST:PORT/metrics`. Defaults to `None`.
+        directory: The folder; it is created if necessary, and files of those names in it are replaced.
+        port: Where rank 0 serves the latest values to Prometheus during `fit`: `http://HOST:PORT/metrics`. Defaults to `None`.
 
     Attributes:
-        is_on_all_ranks: Whether each of several ranks has one; set when `fit` begins.
+        is_on_all_ranks: Whether each of several ranks has this callback; set when `fit` starts.
 
     Raises:
-        ImportError: If matplotlib is not installed, or with `port` the client of Prometheus.
+        ImportError: If matplotlib, or with `port` the Prometheus client, is not installed.
 
     Example:
         >>> import tempfile
@@ -79,24 +78,24 @@ class TrainingReport(keras.callbacks.Callback):
         ['report.html', 'report.png']
 
     Limits:
-        Horovod begins a sum when all ranks have asked for it, so that its wire also has some waiting in it. With TensorFlow's own
-        strategies all of a step is `compute_s`, and `input_s` is left out; so it is for `distribute_datasets_from_function`. With
-        `steps_per_execution` on Keras 3, a batch may be read while the step before computes: that counts as input, too.
+        Horovod starts an all-reduce when all ranks have requested it, so its `wire_s` includes some waiting. With TensorFlow's own
+        strategies the whole step is `compute_s` and `input_s` is omitted; likewise with `distribute_datasets_from_function`. With
+        `steps_per_execution` on Keras 3, a batch may be read during the previous step, which also counts as input.
     """
 
-    is_replicated = True  # a worker that joins receives its numbers
+    is_replicated = True  # a joining worker receives its scalar attributes
 
     def __init__(self, directory: str | os.PathLike[str], port: int | None = None) -> None:
         super().__init__()
         patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
-            raise ImportError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'. Received: no matplotlib.")
+            raise ImportError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'.")
         self.directory, self.port = local_folder(directory), port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
-        self._writers: dict[str, Any] = {}
+        self._writers: dict[str, tf.summary.SummaryWriter] = {}
         self._endpoint: Endpoint | None = None
-        self._clock: Any = None  # a `StepClock` while `fit` runs
+        self._clock: tf.Tensor = None  # a `StepClock` while `fit` runs
         self._steps, self._first, self._is_first = 0, 0, True
         self._start_s = self._spent_s = 0.0
         self._before = self._now = (0.0, 0.0, 0.0, 0)
@@ -104,22 +103,22 @@ class TrainingReport(keras.callbacks.Callback):
         self._counts = False
         self._is_told = self.is_on_all_ranks = False
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._clock = StepClock()
         group_of(self.model.distribute_strategy).measure_steps(self._clock)
         trace_again(self.model)
         self._is_first, self._is_told = True, False
-        if self._writes():
-            self._open_endpoint()  # now, so that a port that is taken ends no epoch
+        if self._is_chief():
+            self._open_endpoint()  # now, so that a port in use fails before the first epoch
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._begin_count()
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._start_s, self._first = time.perf_counter(), batch
         self._clock.begin_step()
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._clock.end_step()
         self._spent_s += time.perf_counter() - self._start_s
         self._steps += steps_taken(self._first, batch, self.params)
@@ -127,24 +126,23 @@ class TrainingReport(keras.callbacks.Callback):
             self._begin_count()
         self._is_first = False
 
-    def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
-        # To validate takes batches and meetings too.
-        self._end_count()
+    def on_test_begin(self, logs: dict[str, float] | None = None) -> None:
+        self._end_count()  # validation reads batches and passes barriers too
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._end_count()
         numbers = {name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0}
         rate = {"learning_rate": rate_now(self.model.optimizer)}
-        row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._changes()}
+        row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}
         self._rows.append({"epoch": epoch, **row})
-        if self._writes():
+        if self._is_chief():
             self._write(epoch, row)
-            message = tell_input(self._rows[-1])
+            message = input_advice(self._rows[-1])
             if message and not self._is_told:
                 notice(_log, "%s", message)
                 self._is_told = True
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         group_of(self.model.distribute_strategy).measure_steps(None)
         self.model.train_function = self._clock = None
         self.is_on_all_ranks = False
@@ -153,27 +151,27 @@ class TrainingReport(keras.callbacks.Callback):
         if self._endpoint is not None:
             self._endpoint.close()
         self._writers, self._endpoint = {}, None
-        if self._rows and self._writes():
+        if self._rows and self._is_chief():
             epochs = [int(row["epoch"]) for row in self._rows]
             names = list(dict.fromkeys(name for row in self._rows for name in row if name != "epoch"))
             columns = {name: [row.get(name, math.nan) for row in self._rows] for name in names}
             title = f"{self.model.name}, {self.model.distribute_strategy.num_replicas_in_sync} replicas"
             draw(self.directory / "report.png", title, epochs, columns)
-            write_page(self.directory / "report.html", title, epochs, columns, tell_input(self._rows[-1]))
+            write_page(self.directory / "report.html", title, epochs, columns, input_advice(self._rows[-1]))
 
-    def get_state(self) -> dict[str, Any]:
-        """What a checkpoint keeps: the epochs so far."""
+    def get_state(self) -> dict[str, object]:
+        """The state to save in a checkpoint: the epochs so far."""
         return {"rows": self._rows}
 
     def set_state(self, state: dict[str, Any]) -> None:
-        """Goes on from what `get_state` returned."""
+        """Restores the result of `get_state`."""
         self._rows = list(state["rows"])
 
-    def _writes(self) -> bool:
+    def _is_chief(self) -> bool:
         return bool(getattr(self.model.distribute_strategy, "is_chief", True))
 
     def _write(self, epoch: int, row: dict[str, float]) -> None:
-        """All together, and where there are several, each rank as a run of its own."""
+        """Writes the job's values and, if there are several ranks, one run for each."""
         of_ranks = {str(rank): times for rank, times in enumerate(self._of_ranks) if len(self._of_ranks) > 1}
         endpoint = self._open_endpoint()
         for rank, numbers in {"": row, **of_ranks}.items():
@@ -189,7 +187,7 @@ class TrainingReport(keras.callbacks.Callback):
             self._endpoint = Endpoint(self.port)
         return self._endpoint
 
-    def _changes(self) -> dict[str, float]:
+    def _counter_values(self) -> dict[str, float]:
         found = self._counters()
         for name in found.keys() & _PER_STEP:
             found[name] = (found[name] - self._counters_before.get(name, 0.0)) / (self._steps or math.nan)
@@ -208,11 +206,11 @@ class TrainingReport(keras.callbacks.Callback):
             self._now, self._counts = self._clock.read(), False
 
     def _sizes(self, numbers: dict[str, float]) -> dict[str, float]:
-        rows = step_rows() or math.nan
-        batch = numbers.get("batch_size", rows * batches_of_update(self.model.optimizer)[1])
+        samples = step_batch_size() or math.nan
+        batch = numbers.get("batch_size", samples * batches_of_update(self.model.optimizer)[1])
         scale = scale_of(self.model.optimizer)
         found = {} if scale is None else {"loss_scale": float(scale.numpy())}
-        per_s = rows * self._steps / (self._spent_s or math.nan)
+        per_s = samples * self._steps / (self._spent_s or math.nan)
         return {"batch_size": float(batch), "rows_per_s": per_s, "updates": float(self.model.optimizer.iterations.numpy()), **found}
 
     def _times(self) -> dict[str, float]:
@@ -220,18 +218,22 @@ class TrainingReport(keras.callbacks.Callback):
         counted = zip(self._now, self._before, strict=True)
         input_s, wait_s, wire_s, handed_bytes = ((after - before) / steps for after, before in counted)
         step_s = self._spent_s / steps
-        mine = {"step_s": step_s, "compute_s": step_s - input_s - wait_s - wire_s, "wire_s": wire_s}
-        row = np.array([*mine.values(), wait_s, input_s])
+        local = {"step_s": step_s, "compute_s": step_s - input_s - wait_s - wire_s, "wire_s": wire_s}
+        row = np.array([*local.values(), wait_s, input_s])
         rows = group_of(self.model.distribute_strategy).all_gather_stacked(row) if self.is_on_all_ranks else row[np.newaxis]
-        self._of_ranks = [dict(zip((*mine, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()]
-        return {**mine, "handed_bytes": handed_bytes, **share_input(input_s, wait_s, [each["input_s"] for each in self._of_ranks])}
+        self._of_ranks = [dict(zip((*local, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()]
+        return {
+            **local,
+            "handed_bytes": handed_bytes,
+            **split_waiting_time(input_s, wait_s, [each["input_s"] for each in self._of_ranks]),
+        }
 
 
-def share_input(input_s: float, wait_s: float, inputs_s: Sequence[float]) -> dict[str, float]:
-    """Divides what this rank waited in a step, for its batch and then for others, between input, anyone's, and the rest.
+def split_waiting_time(input_s: float, wait_s: float, inputs_s: Sequence[float]) -> dict[str, float]:
+    """Splits this rank's waiting time in a step into the input time of the slowest rank, and the remainder.
 
     Example:
-        >>> share_input(0.25, 0.75, [0.25, 0.75])
+        >>> split_waiting_time(0.25, 0.75, [0.25, 0.75])
         {'input_s': 0.75, 'wait_s': 0.25, 'input_rank': 1}
     """
     slowest_s = max(inputs_s)
@@ -242,14 +244,14 @@ def share_input(input_s: float, wait_s: float, inputs_s: Sequence[float]) -> dic
     return {**times, "input_rank": inputs_s.index(slowest_s)} if len(inputs_s) > 1 else times
 
 
-def tell_input(row: Mapping[str, float]) -> str:
-    """Says that an epoch waited for its input, and what to do; nothing if that is a tenth of its time or less, or 2 ms a step."""
+def input_advice(row: Mapping[str, float]) -> str:
+    """The advice for an input-bound epoch; empty if input takes at most a tenth of a step, or at most 2 ms."""
     input_s = row.get("input_s", 0.0)
     share = input_s / row["step_s"]
-    if not (share > _WORTH_TELLING and input_s > _HANDED_OVER_S):
+    if not (share > _INPUT_BOUND_SHARE and input_s > _FETCH_OVERHEAD_S):
         return ""
     where = f", longest on rank {row['input_rank']:.0f}" if "input_rank" in row else ""
     return (
-        f"Training waits for its input: {share:.0%} of a step in epoch {row['epoch'] + 1:.0f}{where}. See by "
-        "strategy.explain_input(dataset) what each rank does for all rows, and give map num_parallel_calls=tf.data.AUTOTUNE."
+        f"Training waits for its input: {share:.0%} of a step in epoch {row['epoch'] + 1:.0f}{where}. See in "
+        "strategy.explain_input(dataset) what each rank does for all samples, and give map num_parallel_calls=tf.data.AUTOTUNE."
     )

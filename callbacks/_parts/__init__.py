@@ -1,1 +1,1 @@
-"""What several callbacks are made of."""
+"""Building blocks that several callbacks share."""

@@ -1,16 +1,16 @@
-"""When something stops falling."""
+"""Plateau detection."""
 
 import math
-from typing import Any
 
 from tfdist.arguments import check_number
+from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import is_validated_each_epoch
 
 _MIN_DELTA = 1e-4  # as in Keras
 
 
 class Plateau:
-    """Tells when a number in the logs has not fallen for some epochs.
+    """Detects that a logged value has not decreased for some epochs.
 
     Example:
         >>> plateau = Plateau("loss", patience=2)
@@ -21,15 +21,14 @@ class Plateau:
     def __init__(self, monitor: str, patience: int) -> None:
         check_number("patience", patience, lambda p: p >= 1, "a number of epochs, 1 or more")
         self.monitor, self.patience = monitor, patience
-        # What a checkpoint keeps.
-        self.state: dict[str, float] = {"best": math.inf, "waited": 0}
+        self.state: dict[str, float] = {"best": math.inf, "waited": 0}  # saved in checkpoints
 
-    def is_reached(self, logs: dict[str, Any]) -> bool:
-        """Whether the patience has run out with this epoch; then it begins anew."""
+    def is_reached(self, logs: dict[str, float]) -> bool:
+        """Whether the patience runs out with this epoch; the count then restarts."""
         if self.monitor not in logs and self.monitor.startswith("val_") and not is_validated_each_epoch():
             return False
         if self.monitor not in logs:
-            raise ValueError(f"`monitor` must be in the logs, which have {sorted(logs)}. Received: monitor={self.monitor!r}.")
+            raise InvalidArgumentError(f"`monitor` must be one of the logs, {sorted(logs)}.", monitor=self.monitor)
         value, best, waited = float(logs[self.monitor]), self.state["best"], self.state["waited"] + 1
         if value < best - _MIN_DELTA:
             best, waited = value, 0

@@ -1,4 +1,4 @@
-"""Where a training report goes: to TensorBoard, Prometheus, a picture and a page."""
+"""The outputs of a training report: TensorBoard, Prometheus, a PNG file and an HTML page."""
 
 import base64
 import html
@@ -6,7 +6,6 @@ import math
 import pathlib
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import tensorflow as tf
 
@@ -32,8 +31,8 @@ _COLUMNS = 3
 _TIMES = ("compute_s", "input_s", "wait_s", "wire_s")
 
 
-def write_scalars(writer: Any, step: int, numbers: Mapping[str, float]) -> None:
-    """Writes numbers for TensorBoard; the package of that name is not needed."""
+def write_scalars(writer: tf.summary.SummaryWriter, step: int, numbers: Mapping[str, float]) -> None:
+    """Writes TensorBoard scalars without the `tensorboard` package."""
     plugin = tf.compat.v1.SummaryMetadata.PluginData(plugin_name="scalars")
     metadata = tf.compat.v1.SummaryMetadata(plugin_data=plugin)
     with writer.as_default():
@@ -43,7 +42,7 @@ def write_scalars(writer: Any, step: int, numbers: Mapping[str, float]) -> None:
 
 
 def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
-    """Which numbers share a plot: a metric and that of the validation, and the parts of a step's time.
+    """Groups series into plots: a metric with its validation metric, and the parts of the step time.
 
     Example:
         >>> panels_of(["loss", "batch_size", "wait_s", "val_loss", "compute_s"])
@@ -57,15 +56,15 @@ def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
 
 
 def draw(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]]) -> None:
-    """Draws a plot of each column over the epochs, in one PNG file."""
+    """Plots each column over the epochs, in one PNG file."""
     from matplotlib.figure import Figure
 
     panels = panels_of(list(columns))
     rows = math.ceil(len(panels) / _COLUMNS)
     figure = Figure(figsize=(4 * _COLUMNS, 2.6 * rows), layout="constrained")
     figure.suptitle(title)
-    for place, (panel, names) in enumerate(panels):
-        axes = figure.add_subplot(rows, _COLUMNS, place + 1)
+    for index, (panel, names) in enumerate(panels):
+        axes = figure.add_subplot(rows, _COLUMNS, index + 1)
         for name in names:
             axes.plot(epochs, columns[name], label=name, marker="." if len(epochs) < 20 else None)
         axes.set(title=panel, xlabel="epoch")
@@ -75,7 +74,7 @@ def draw(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping
 
 
 def write_page(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]], remark: str) -> None:
-    """Writes one HTML file with a remark, the plots of `draw`, beside it, and a table of the numbers."""
+    """Writes one HTML file with a remark, the PNG file of the same name from `draw`, and a table of the values."""
     heads = "".join(f"<th>{html.escape(name)}</th>" for name in ["epoch", *columns])
     rows = [
         "<tr>" + "".join(f"<td>{cell}</td>" for cell in [epoch, *(f"{values[row]:.6g}" for values in columns.values())]) + "</tr>"
@@ -87,17 +86,14 @@ def write_page(path: pathlib.Path, title: str, epochs: Sequence[int], columns: M
 
 
 class Endpoint:
-    """Serves the last numbers of each kind to Prometheus, at http://HOST:PORT/metrics."""
+    """Serves the latest values to Prometheus, at http://HOST:PORT/metrics."""
 
     def __init__(self, port: int) -> None:
         try:
             import prometheus_client
         except ImportError as error:
-            raise ImportError(
-                "Prometheus is served by its own client: pip install 'tfdist[prometheus]'. Received: "
-                f"port={port}, and no prometheus_client."
-            ) from error
-        if port in _open:  # that of a `fit` that was interrupted
+            raise ImportError("`port` needs the Prometheus client: pip install 'tfdist[prometheus]'.") from error
+        if port in _open:
             _open[port].close()
         self._port, self._registry = port, prometheus_client.CollectorRegistry()
         self._gauge = prometheus_client.Gauge
@@ -106,7 +102,7 @@ class Endpoint:
         _open[port] = self
 
     def write(self, numbers: Mapping[str, float], rank: str = "") -> None:
-        """Replaces numbers: of one rank, or of all together."""
+        """Sets the gauges of one rank, or of the whole job."""
         for name, number in numbers.items():
             metric = name_metric(name, of_rank=bool(rank))
             if metric not in self._gauges:
@@ -115,18 +111,18 @@ class Endpoint:
             (gauge.labels(rank) if rank else gauge).set(number)
 
     def close(self) -> None:
-        """Ends it."""
+        """Stops the server."""
         _open.pop(self._port, None)
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
 
 
-_open: dict[int, Endpoint] = {}
+_open: dict[int, Endpoint] = {}  # by port, which is process-wide: an interrupted `fit` leaves its server running
 
 
 def name_metric(name: str, *, of_rank: bool = False) -> str:
-    """A number's name as Prometheus has it, with its unit in full.
+    """The Prometheus name of a value, with its unit spelled out.
 
     Example:
         >>> name_metric("step_s", of_rank=True), name_metric("rows_per_s"), name_metric("val_top-5")

@@ -1,5 +1,7 @@
 """The training state that `RollbackOnDivergence` returns to."""
 
+from __future__ import annotations
+
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import has_number_as_rate, rate_variable
 from tfdist._compat.optimizers.slots import forget, variable_keys
@@ -18,7 +20,7 @@ class RollbackPoint:
         self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
 
     def restore(self) -> None:
-        for optimizer in self._unbuilt:  # only its first step said for which weights it needs slots
+        for optimizer in self._unbuilt:  # its state was created by its first step, after the snapshot
             forget(optimizer, self._strategy, None, ())
         self._runner.state.restore(self._snapshot)
         self._runner.compression_state.current().rescale(0.0)  # the residuals are of the gradients that diverged

@@ -3,6 +3,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train, Trained
@@ -11,6 +12,7 @@ from tfdist.callbacks import BatchSizeRamp, LearningRateScaling, LearningRateWar
 from tfdist.callbacks._parts.global_batch import split_batch
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.data.transformations import rampable, steps_of
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import GradientAccumulation
 
 
@@ -72,7 +74,7 @@ def test_steps_progress_and_logs_follow(capsys):
     _, history, seen = fit(BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data})
     assert history["batch_size"] == [4, 8, 16, 16, 24]
     assert seen.steps == seen.expected == [12, 6, 3, 3, 2]
-    # What the batch could not take, the rate does: 32 rows were wanted.
+    # What the batch could not take, the rate does: 32 samples were wanted.
     assert history["learning_rate"] == pytest.approx([0.1, 0.1, 0.1, 0.1, 0.075])
     assert steps_of(data) == 12  # as it was
     model = mlp()
@@ -130,7 +132,7 @@ def test_plateau():
     still = keras.optimizers.SGD(0.0)
     assert fit(ramp, optimizer=still, epochs=4)[1]["batch_size"] == [4, 4, 12, 36]
     assert fit(ramp, optimizer=keras.optimizers.SGD(0.0), epochs=2)[1]["batch_size"] == [4, 4]  # the next fit begins anew
-    with pytest.raises(ValueError, match=r"must be in the logs, which have .* Received: monitor='val_loss'"):
+    with refused(InvalidArgumentError, monitor="val_loss"):
         fit(BatchSizeRamp("plateau", monitor="val_loss"))
 
 
@@ -178,31 +180,31 @@ def test_on_ranks():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "facts"),
     [
-        (lambda: BatchSizeRamp({1: 0.5}), r"does not shrink. Received: schedule\[1\]=0.5"),
-        (lambda: BatchSizeRamp({2: 2, 1: 2}), "must rise"),
-        (lambda: BatchSizeRamp("sometimes"), "Received: schedule='sometimes'"),
-        (lambda: BatchSizeRamp({1: 2}, mode="both"), "Received: mode='both'"),
-        (lambda: BatchSizeRamp({1: 2}, max_batch_size=0), "Received: max_batch_size=0"),
-        (lambda: BatchSizeRamp("plateau", factor=1.0), "Received: factor=1.0"),
-        (lambda: BatchSizeRamp("plateau", patience=0), "Received: patience=0"),
+        (lambda: BatchSizeRamp({1: 0.5}), {"schedule[1]": 0.5}),
+        (lambda: BatchSizeRamp({2: 2, 1: 2}), {"schedule": {2: 2, 1: 2}}),
+        (lambda: BatchSizeRamp("sometimes"), {"schedule": "sometimes"}),
+        (lambda: BatchSizeRamp({1: 2}, mode="both"), {"mode": "both"}),
+        (lambda: BatchSizeRamp({1: 2}, max_batch_size=0), {"max_batch_size": 0}),
+        (lambda: BatchSizeRamp("plateau", factor=1.0), {"factor": 1.0}),
+        (lambda: BatchSizeRamp("plateau", patience=0), {"patience": 0}),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(make, facts):
+    with refused(InvalidArgumentError, **facts):
         make()
 
 
 def test_batches_that_cannot_grow():
     x, y = some_data()
-    with pytest.raises(ValueError, match=r'rampable, .*mode="accumulate". Received: ndarray, no'):
+    with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):
         fit(BatchSizeRamp({1: 2}), data={"x": x, "y": y, "batch_size": 4})
-    with pytest.raises(ValueError, match="Received: .*Dataset, a `steps_per_epoch`"):
+    with refused(UnsupportedError, has_steps_per_epoch=True):
         fit(BatchSizeRamp({1: 2}), data={"x": rampable(rows(), 4).repeat()}, steps_per_epoch=3)
-    with pytest.raises(ValueError, match=r"GradientAccumulation\(optimizer, 1\).* Received: SGD"):
+    with refused(UnsupportedError, optimizer="SGD"):
         fit(BatchSizeRamp({1: 2}, mode="accumulate"), data={"x": x, "y": y})
-    with pytest.raises(ValueError, match="a batch without end: give `max_batch_size`"):
+    with refused(InvalidArgumentError, max_batch_size=None):
         fit(BatchSizeRamp(PolynomialDecay(epochs=2)))
 
 
@@ -210,5 +212,5 @@ def test_the_batch_asks_for_ranks():
     asked = []
     fit(BatchSizeRamp({1: 2, 3: 1.5}, ask_for=asked.append))
     assert asked == [2, 3]
-    with pytest.raises(ValueError, match="sets the batch by them"):
+    with refused(InvalidArgumentError, schedule="ranks"):
         BatchSizeRamp("ranks", ask_for=asked.append)

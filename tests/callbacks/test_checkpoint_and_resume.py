@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks, skip_unless_installed
 from tests.killing import start, weights_differ
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
@@ -14,6 +15,7 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import BatchSizeRamp, CheckpointAndResume, CosineAnnealing, LearningRateWarmup, OptimizerRestart
 from tfdist.data import rampable
+from tfdist.errors import CheckpointError, InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, LARS
 from tfdist.state import checkpoint_file
@@ -74,7 +76,7 @@ def assert_same_weights(first, second):
     ],
     ids=["SGD", "Adam", "LossScaleOptimizer(LARS)", "DGC"],
 )
-def test_a_run_in_parts_is_one_run(optimizer, tmp_path):
+def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, tmp_path):
     whole, _ = run(tmp_path / "whole", 5, Noise(), optimizer=optimizer)
     for epochs in (2, 5):
         np.random.seed(epochs)  # another process, whose generators are elsewhere
@@ -88,7 +90,7 @@ def test_a_run_in_parts_is_one_run(optimizer, tmp_path):
     assert len(checkpoint_file.files(tmp_path / "parts")) == 2
 
 
-def test_a_model_that_is_made_again_goes_on_though_keras_numbers_its_weights_anew(tmp_path):
+def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path):
     for epochs in (1, 2):
         with HierarchicalStrategy().scope():
             layer = keras.layers.Dense(1)
@@ -114,7 +116,7 @@ def growing():
 
 
 @pytest.mark.parametrize("data", [shuffled, shuffled_arrays])
-def test_the_order_of_rows_goes_on(data, tmp_path):
+def test_the_sample_order_resumes(data, tmp_path):
     whole, _ = run(tmp_path / "whole", 5, data=data)
     run(tmp_path / "parts", 2, data=data)
     parts, _ = run(tmp_path / "parts", 5, data=data)
@@ -138,7 +140,7 @@ def all_callbacks():
     ]
 
 
-def test_callbacks_go_on(tmp_path):
+def test_callback_state_resumes(tmp_path):
     whole, whole_history = run(tmp_path / "whole", 7, *all_callbacks(), data=growing)
     histories = []
     for epochs in (3, 4, 7):
@@ -180,7 +182,7 @@ class Stop(keras.callbacks.Callback):
 
 
 def crashed(folder, epochs, places, make, **kwargs):
-    """What the last start of a script does that has crashed before, at these places."""
+    """What the last start of a script does that has crashed before, at these positions."""
     for place in places:
         with pytest.raises(InterruptedError):
             run(folder, epochs, *make(), Stop(*place), **kwargs)
@@ -213,7 +215,7 @@ def test_in_the_middle_of_an_epoch(tmp_path):
         assert names == ["epoch-000003-step-00000006.tfdist", "epoch-000004.tfdist"]
 
 
-def test_between_batches_that_are_added_up_nothing_is_saved(tmp_path):
+def test_nothing_is_saved_during_accumulation(tmp_path):
     def optimizer():
         return GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), 3)
 
@@ -228,7 +230,7 @@ def test_between_batches_that_are_added_up_nothing_is_saved(tmp_path):
     assert_same_weights(parts, whole)
 
 
-def test_steps_that_do_not_go_by_the_data(tmp_path):
+def test_steps_per_epoch_that_differ_from_the_data(tmp_path):
     """Keras 3 reads on where an epoch ends."""
 
     def data():
@@ -242,7 +244,7 @@ def test_steps_that_do_not_go_by_the_data(tmp_path):
 
 
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2's dropout draws from its operations' state")
-def test_random_layers_go_on(tmp_path):
+def test_random_layers_resume(tmp_path):
     whole, _ = run(tmp_path / "whole", 4, dropout=True)
     run(tmp_path / "parts", 2, dropout=True)
     assert_same_weights(run(tmp_path / "parts", 4, dropout=True)[0], whole)
@@ -291,50 +293,48 @@ def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
         data[len(data) // 2] ^= 1
         path.write_bytes(bytes(data))
     before = {path: path.read_bytes() for path in (tmp_path / "parts").iterdir()}
-    with pytest.raises(
-        ValueError, match=r"No checkpoint in this folder is whole.* Received: .*parts with epoch-000004.tfdist, epoch"
-    ):
+    with pytest.raises(CheckpointError, match=r"parts.*epoch-000004.tfdist.*epoch-"):
         run(tmp_path / "parts", 5)
     assert before == {path: path.read_bytes() for path in (tmp_path / "parts").iterdir()}
     assert older not in before
 
 
-def test_what_belongs_to_another_model_is_refused(tmp_path):
+def test_checkpoints_of_another_model_are_refused(tmp_path):
     run(tmp_path, 1)
-    with pytest.raises(ValueError, match="another model or optimizer.* Received: .*, SGD in the file, Adam here"):
+    with pytest.raises(CheckpointError, match="SGD in the file, Adam here"):
         run(tmp_path, 2, optimizer=lambda: keras.optimizers.Adam(0.1))
     with HierarchicalStrategy().scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
         model.compile(sgd(), "mse")
-    with pytest.raises(ValueError, match=r"kernel \(6, 8\) in the file, kernel \(6, 1\) here"):
+    with pytest.raises(CheckpointError, match=r"kernel \(6, 8\) in the file, kernel \(6, 1\) here"):
         model.fit(*some_data(), verbose=0, callbacks=[CheckpointAndResume(tmp_path)])
     path, checkpoint = checkpoint_file.newest(tmp_path)
     path.write_bytes(checkpoint_file.pack(Checkpoint({**checkpoint.about, "format": 99}, checkpoint.arrays)))
-    with pytest.raises(ValueError, match="another version of tfdist.* format 99; this one reads 3"):
+    with refused(CheckpointError, format=99):
         run(tmp_path, 2)
 
 
-def test_a_user_is_told_where_training_goes_on_and_what_has_changed(tmp_path, caplog):
+def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
     caplog.set_level(logging.INFO, "tfdist")
 
-    def told(epochs, **kwargs):
+    def logged(epochs, **kwargs):
         caplog.clear()
         run(tmp_path, epochs, **kwargs)
         return [record.getMessage() for record in caplog.records if "epoch" in record.getMessage()]
 
-    assert told(2) == []
-    assert told(4) == [f"Training goes on in epoch 3 of 4, from {tmp_path}/epoch-000002.tfdist."]
-    assert told(4) == [
-        f"4 of 4 epochs are done, by {tmp_path}/epoch-000004.tfdist. For more, raise `epochs`; to begin anew, give another folder."
+    assert logged(2) == []
+    assert logged(4) == [f"Training goes on in epoch 3 of 4, from {tmp_path}/epoch-000002.tfdist."]
+    assert logged(4) == [
+        f"4 of 4 epochs are done, by {tmp_path}/epoch-000004.tfdist. For more, raise `epochs`; to start over, give another folder."
     ]
     assert "Give each `fit` a folder of its own." in caplog.text
-    (line,) = told(5, optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8))
+    (line,) = logged(5, optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8))
     assert "the script has changed: optimizer.learning_rate was 0.1, is 0.3; " in line
     assert "optimizer.momentum was 0.9, is 0.8. The learning rate goes on as it is in the file" in line
 
 
-def test_a_run_that_is_over_leaves_what_it_left_when_started_again(tmp_path, caplog):
-    """EarlyStopping goes back to the best weights, which are not those that training would go on from."""
+def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
+    """EarlyStopping restores the best weights, which are not those that training would resume from."""
     caplog.set_level(logging.INFO, "tfdist")
     left = []
     for epochs in (9, 9, 9, 12):
@@ -348,7 +348,7 @@ def test_a_run_that_is_over_leaves_what_it_left_when_started_again(tmp_path, cap
         assert_same_weights(model, left[0][0])
     assert len((tmp_path / "log.csv").read_text().splitlines()) == 3
     if KERAS_3:  # Keras 2 goes back within the epoch
-        # Without it training goes on from the last weights, as if nothing had stopped it.
+        # Without it training resumes from the last weights, as if nothing had stopped it.
         whole, _ = run(tmp_path / "whole", 4)
         assert_same_weights(run(tmp_path / "runs", 4)[0], whole)
 
@@ -368,16 +368,16 @@ def test_every_epochs_and_wrong_arguments(tmp_path):
     x, y = some_data()
     model_of(sgd).fit(x, y, epochs=5, verbose=0, callbacks=[CheckpointAndResume(tmp_path, every_epochs=2, keep=9)])
     assert [path.name for path in checkpoint_file.files(tmp_path)] == [f"epoch-00000{n}.tfdist" for n in (2, 4, 5)]
-    with pytest.raises(ValueError, match="Received: every_epochs=0"):
+    with refused(InvalidArgumentError, every_epochs=0):
         CheckpointAndResume(tmp_path, every_epochs=0)
-    with pytest.raises(ValueError, match="Received: keep=0"):
+    with refused(InvalidArgumentError, keep=0):
         CheckpointAndResume(tmp_path, keep=0)
-    with pytest.raises(ValueError, match="Received: every_steps=0"):
+    with refused(InvalidArgumentError, every_steps=0):
         CheckpointAndResume(tmp_path, every_steps=0)
 
 
 def test_a_folder_is_one_of_this_machine():
-    with pytest.raises(ValueError, match="Received: directory='gs://bucket/run'"):
+    with refused(InvalidArgumentError, directory="gs://bucket/run"):
         CheckpointAndResume("gs://bucket/run")
     assert CheckpointAndResume("~/run").directory == pathlib.Path.home() / "run"
 

@@ -11,9 +11,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import some_data
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import Checkpoint, pack, unpack
 from tfdist.state.training_state import with_dtype
 
@@ -47,7 +49,7 @@ def test_a_file_that_names_no_dtype_takes_that_of_the_variable(dtype):
 def test_bytes_are_never_taken_for_another_dtype():
     half = tf.Variable(np.zeros((2, 2), np.float16))
     np.testing.assert_array_equal(with_dtype(as_1_0_0_wrote(values("bfloat16")), half), [[1, -2], [3, 0]])
-    with pytest.raises(ValueError, match="resume with the dtypes that wrote it"):
+    with refused(CheckpointError, dtype="int8"):
         with_dtype(as_1_0_0_wrote(values("float8_e4m3fn")), tf.Variable(np.zeros((2, 2), np.int8)))
 
 

@@ -3,11 +3,13 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import GradientNoise
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 
@@ -46,7 +48,7 @@ def test_variance_of_one_update(wrap, batches):
     np.testing.assert_array_equal(model.get_weights()[0], after)
 
 
-def test_it_falls_by_the_optimizers_count_and_goes_on():
+def test_noise_decays_with_the_optimizers_iterations_across_fits():
     def train_for(epochs, parts):
         keras.utils.set_random_seed(1)
         model = big_model()
@@ -67,17 +69,17 @@ def test_it_falls_by_the_optimizers_count_and_goes_on():
 def test_a_legacy_optimizer_is_refused():
     model = mlp()
     model.compile(keras.optimizers.legacy.SGD(0.1), "mse")
-    with pytest.raises(ValueError, match="legacy optimizer cannot be given noise.* Received: SGD"):
+    with refused(UnsupportedError, optimizer="SGD"):
         model.fit(*some_data(), verbose=0, callbacks=[GradientNoise()])
 
 
 def test_wrong_arguments():
     for argument, value in (("eta", -1.0), ("gamma", -0.1), ("seed", 0.5)):
-        with pytest.raises(ValueError, match=f"Received: {argument}={value}"):
+        with refused(InvalidArgumentError, **{argument: value}):
             GradientNoise(**{argument: value})
     model = mlp()
     model.compile("sgd", "mse")
-    with pytest.raises(ValueError, match="one GradientNoise"):
+    with refused(InvalidArgumentError, duplicate="GradientNoise"):
         model.fit(*some_data(), verbose=0, callbacks=[GradientNoise(), GradientNoise()])
 
 
@@ -106,7 +108,7 @@ def test_the_same_on_every_replica_as_of_one_device():
         lambda: GradientAccumulation(GlobalClip(keras.optimizers.SGD(0.1), clipnorm=1.0), 2),
         lambda: DGC(0.1, sparsity=0.5, rampup=(), dense_below=10**6),
     ):
-        # 43 rows: the replicas' parts differ.
+        # 43 samples: the replicas' shards differ in size.
         fit = {"batch_size": 12, "epochs": 2, "callbacks": [GradientNoise(eta=1.0)]}
         results = train(strategy, mlp, some_data(rows=43), fit=fit, optimizer=optimizer, loss=lambda: "mse")
         assert_same_training(results, 1e-5)

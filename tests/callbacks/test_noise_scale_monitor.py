@@ -4,12 +4,14 @@ import pytest
 import tensorflow as tf
 
 from tests.comm.reducers.test_reducers import place_ranks
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import dense, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import BatchSizeRamp, NoiseScaleMonitor
 from tfdist.data import rampable
 from tfdist.data.batches import take_shard
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 from tfdist.step.noise_scale import NoiseScaleMeter
@@ -24,13 +26,13 @@ def wide():
 
 
 def row_gradients(model, x, y):
-    """The gradient of each row's squared error."""
+    """The gradient of each sample's squared error."""
     kernel = model.get_weights()[0]
     return 2 * (x @ kernel - y) * x
 
 
 def twin(parts, scale=1.0):
-    """The noise scale of one step in which the replicas have these rows' gradients."""
+    """The noise scale of one step in which the replicas have these samples' gradients."""
     parts = [part for part in parts if len(part)]
     replicas, rows = len(parts), sum(map(len, parts))
     small = sum(len(part) / rows * np.sum(part.mean(0) ** 2) for part in parts)
@@ -59,7 +61,7 @@ def test_equal_to_a_twin_and_to_the_covariance():
     x, y = some_data(rows=11)
     for name, optimizer in OPTIMIZERS.items():
         model = compiled(strategy, optimizer)
-        # The last batch of each has equal parts, unequal ones, and replicas without rows.
+        # The last batch of each has equal shards, unequal ones, and empty ones.
         for rows, batch_size in ((8, 8), (11, 11), (10, 8)):
             fit = {"batch_size": batch_size, "shuffle": False, "verbose": 0}
             history = model.fit(x[:rows], y[:rows], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
@@ -69,7 +71,7 @@ def test_equal_to_a_twin_and_to_the_covariance():
             np.testing.assert_allclose(
                 history["noise_scale"], twin(list(map(np.asarray, parts))), rtol=1e-3, err_msg=f"{name} {rows}"
             )
-    # Several batches for one update: the mean over many updates is that of the rows themselves.
+    # Several batches for one update: the mean over many updates is that of the samples themselves.
     x, y = some_data(rows=2048)
     order = np.random.default_rng(0).permutation(len(x))
     accumulating = compiled(strategy, lambda: GradientAccumulation(keras.optimizers.SGD(0.0), 2))
@@ -115,16 +117,16 @@ def test_the_batch_follows_it():
         sizes.append(min(32, round(4 * grown)))
     assert history["batch_size"] == sizes
     assert sizes[-1] > 4
-    with pytest.raises(ValueError, match=r"put one before it in `callbacks`. Received: logs of \['"):
+    with refused(InvalidArgumentError, logs=...):
         model.fit(rampable(rows, 4), callbacks=[BatchSizeRamp("noise_scale")], **fit)
 
 
 def test_state_and_wrong_use():
     model = mlp()
     model.compile("sgd", "mse")
-    with pytest.raises(ValueError, match="must be two or more. Received: "):
+    with refused(UnsupportedError, replicas=1):
         model.fit(*some_data(), verbose=0, callbacks=[NoiseScaleMonitor()])
-    with pytest.raises(ValueError, match=r"Received: smoothing=1.0"):
+    with refused(InvalidArgumentError, smoothing=1.0):
         NoiseScaleMonitor(1.0)
     meter = NoiseScaleMeter(elements=10, smoothing=0.0)  # a sum of statistics has fewer elements
     assert [meter.is_for([[tf.zeros(2)], [tf.zeros(length)]]) for length in (2, 3)] == [False, True]

@@ -7,9 +7,11 @@ import tensorflow as tf
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.errors import refused
 from tests.training import mlp, some_data
 from tfdist._compat.optimizers.slots import forget
 from tfdist.callbacks import LearningRateWarmup, OptimizerHandover, OptimizerRestart
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
 
 
@@ -58,7 +60,7 @@ def test_the_share_of_each_step():
     np.testing.assert_allclose(resumed, expected[12:], rtol=1e-6)
 
 
-def test_the_share_is_not_what_a_restart_forgets():
+def test_a_restart_keeps_the_share():
     optimizer = RMSpropToSGD(0.1)
     optimizer.build([tf.Variable(1.0)])
     optimizer.sgd_share.assign(0.5)
@@ -84,14 +86,14 @@ def test_it_ends_as_momentum_sgd():
 
 
 def test_another_optimizer_and_wrong_numbers_are_refused():
-    with pytest.raises(ValueError, match="is for tfdist.optimizers.RMSpropToSGD.* Received: SGD"):
+    with refused(UnsupportedError, optimizer="SGD"):
         fit(keras.optimizers.SGD(0.1), [OptimizerHandover()])
-    with pytest.raises(ValueError, match="0 or more. Received: center_epoch=-1"):
+    with refused(InvalidArgumentError, center_epoch=-1):
         OptimizerHandover(center_epoch=-1)
-    with pytest.raises(ValueError, match="above 0. Received: period_epochs=0"):
+    with refused(InvalidArgumentError, period_epochs=0):
         OptimizerHandover(period_epochs=0)
     for interval in ((2, 1), (-1, 3), (1,)):
-        with pytest.raises(ValueError, match="two, a start and an end that do not fall. Received: interval_epochs="):
+        with refused(InvalidArgumentError, interval_epochs=interval):
             OptimizerHandover(interval_epochs=interval)
 
 

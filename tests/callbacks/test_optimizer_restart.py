@@ -2,9 +2,11 @@ import keras
 import numpy as np
 import pytest
 
+from tests.errors import refused
 from tests.training import mlp, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerRestart
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import DGC, GlobalClip, LARS
 
 OPTIMIZERS = {
@@ -35,7 +37,7 @@ def build(optimizer):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_it_goes_on_as_a_new_optimizer_does(name):
+def test_it_continues_like_a_new_optimizer(name):
     restarted, new = (build(OPTIMIZERS[name]) for _ in range(2))
     fit(restarted, 4, [OptimizerRestart(epochs=[2], residuals=True)])
     fit(new)
@@ -46,13 +48,13 @@ def test_it_goes_on_as_a_new_optimizer_does(name):
 
 
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 averages weights by another count")
-def test_what_goes_by_the_count_of_steps_is_refused():
+def test_settings_that_depend_on_the_iterations_are_refused():
     schedule = keras.optimizers.schedules.ExponentialDecay(0.01, 10, 0.5)
-    for make, received in (
-        (lambda: keras.optimizers.Adam(schedule), "a LearningRateSchedule"),
-        (lambda: keras.optimizers.Adam(0.01, use_ema=True), "use_ema=True"),
+    for make, facts in (
+        (lambda: keras.optimizers.Adam(schedule), {"has_schedule": True}),
+        (lambda: keras.optimizers.Adam(0.01, use_ema=True), {"use_ema": True}),
     ):
-        with pytest.raises(ValueError, match=f"The moments of Adam are right only.*Received: {received}"):
+        with refused(UnsupportedError, optimizer="Adam", **facts):
             fit(build(make), callbacks=[OptimizerRestart(epochs=[1])])
         fit(build(make), callbacks=[OptimizerRestart(epochs=[1], slots=["momentum"])])
 
@@ -70,7 +72,7 @@ def restarts(callback, epochs, **kwargs):
     return found
 
 
-def test_when():
+def test_restart_epochs():
     assert restarts(OptimizerRestart(epochs=[1, 3]), 5) == [1, 3]
     assert restarts(OptimizerRestart(every_epochs=2), 6) == [2, 4]
     assert restarts(OptimizerRestart(every_epochs=2), 6, initial_epoch=3) == [4]
@@ -88,7 +90,7 @@ def test_when_the_loss_stops_falling():
     assert cleared == [4]
 
 
-def test_chosen_slots_and_residuals():
+def test_selected_state_and_residuals():
     model = fit(build(OPTIMIZERS["DGC"]))
     kernel, optimizer = model.trainable_variables[0], model.optimizer
     before = optimizer.slot("residual", kernel).numpy()
@@ -105,7 +107,7 @@ def test_chosen_slots_and_residuals():
     assert not np.any(optimizer.slot("residual", kernel).numpy())
     unknown = OptimizerRestart(epochs=[0], slots=["second_moment"])
     unknown.set_model(model)
-    with pytest.raises(ValueError, match=r"has such a name. Received: slots=\['second_moment'\]"):
+    with refused(InvalidArgumentError, slots=["second_moment"]):
         unknown.on_epoch_begin(0)
 
 
@@ -119,15 +121,15 @@ def test_state():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "facts"),
     [
-        ({}, "Give one of .* Received: epochs=None, every_epochs=None, monitor=None"),
-        ({"epochs": [1], "every_epochs": 2}, "Give one of"),
-        ({"every_epochs": 0}, "Received: every_epochs=0"),
-        ({"monitor": "loss", "patience": 0}, "Received: patience=0"),
-        ({"every_epochs": 1, "slots": "velocity"}, "not one string. Received: slots='velocity'"),
+        ({}, {"epochs": None, "every_epochs": None, "monitor": None}),
+        ({"epochs": [1], "every_epochs": 2}, {"epochs": [1], "every_epochs": 2}),
+        ({"every_epochs": 0}, {"every_epochs": 0}),
+        ({"monitor": "loss", "patience": 0}, {"patience": 0}),
+        ({"every_epochs": 1, "slots": "velocity"}, {"slots": "velocity"}),
     ],
 )
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(arguments, facts):
+    with refused(InvalidArgumentError, **facts):
         OptimizerRestart(**arguments)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import (
     CosineAnnealing,
@@ -18,11 +19,12 @@ from tfdist.callbacks import (
     StepDecay,
 )
 from tfdist.callbacks.rate_factor import RateFactor
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import GradientAccumulation, LARS
 
 
 class Rates(keras.callbacks.Callback):
-    """Notes the rate of each batch."""
+    """Records the rate of each batch."""
 
     def __init__(self):
         super().__init__()
@@ -34,13 +36,13 @@ class Rates(keras.callbacks.Callback):
 
 def build(optimizer=None, **compile_kwargs):
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
-    # The gradient of a row of ones is 1 in each weight, whatever the weights are.
+    # The gradient of a sample of ones is 1 in each weight, whatever the weights are.
     model.compile(optimizer or keras.optimizers.SGD(0.4, momentum=0.9), lambda t, p: p[:, 0], **compile_kwargs)
     return model
 
 
 def fit(model, callbacks, epochs=6, steps=4, **kwargs):
-    """Trains with batches of 16 rows; returns the rate of each batch."""
+    """Trains with batches of 16 samples; returns the rate of each batch."""
     rates = Rates()
     x = np.ones((16 * steps, 2), "float32")
     history = model.fit(
@@ -86,7 +88,7 @@ def test_the_rate_is_the_product_in_any_order():
         np.testing.assert_allclose(history["learning_rate"], closed_form(range(6), 4)[3::4], rtol=1e-6)
 
 
-def test_the_rate_goes_by_what_fit_is_told_not_by_a_counter():
+def test_the_rate_follows_initial_epoch_not_the_iterations():
     """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115, horovod#1921)."""
     whole, resumed = build(), build()
     fit(whole, two())
@@ -202,7 +204,7 @@ def test_the_batch_that_the_rate_is_scaled_by():
     assert rates.seen == pytest.approx([0.4] * 6)
     spec = (tf.TensorSpec((None, 2)), tf.TensorSpec((None, 1)))
     made = tf.data.Dataset.from_generator(lambda: iter([(x, x[:, :1])]), output_signature=spec)
-    with pytest.raises(ValueError, match=r"give LearningRateScaling\(batch_size"):
+    with refused(UnsupportedError, batch_size=None):
         build().fit(made, shuffle=False, verbose=0, callbacks=[LearningRateScaling(8)])
 
 
@@ -226,42 +228,42 @@ def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     assert Halving(2).get_config() == {"every": 2}
 
 
-def test_what_cannot_be_multiplied_is_refused():
+def test_schedules_duplicates_and_unknown_steps_are_refused():
     schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.9)
-    with pytest.raises(ValueError, match="learning rate that is a number, not a schedule.* learning_rate=ExponentialDecay of SGD"):
+    with refused(UnsupportedError, learning_rate="ExponentialDecay", optimizer="SGD"):
         fit(build(keras.optimizers.SGD(schedule)), two())
-    with pytest.raises(ValueError, match="has one owner. Received: StepDecay twice"):
+    with refused(InvalidArgumentError, duplicate="StepDecay"):
         fit(build(), [StepDecay({1: 0.1}), StepDecay({2: 0.1})])
     x = np.ones((8, 2), "float32")
     unknown = tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(4).filter(lambda x, y: True)
-    with pytest.raises(ValueError, match=r"needs the number of its steps.*steps_per_epoch=\.\.\.\). Received: steps=None"):
+    with refused(UnsupportedError, steps=None):
         build().fit(unknown, shuffle=False, verbose=0, callbacks=two())
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "facts"),
     [
-        (lambda: LearningRateWarmup(epochs=0), "above 0. Received: epochs=0"),
-        (lambda: LearningRateWarmup(start=0.0), r"in \(0, 1\]. Received: start=0.0"),
-        (lambda: LearningRateWarmup(shape="cubic"), "must be one of .* Received: shape='cubic'"),
-        (lambda: LearningRateScaling(0), "1 or more. Received: base_batch_size=0"),
-        (lambda: LearningRateScaling(8, "cubic"), "Received: rule='cubic'"),
-        (lambda: LearningRateScaling(8, batch_size=-1), "Received: batch_size=-1"),
-        (lambda: CosineAnnealing(0), "Received: T_0=0"),
-        (lambda: CosineAnnealing(1, 0.5), "1 or more. Received: T_mult=0.5"),
-        (lambda: CosineAnnealing(1, minimum=2.0), "Received: minimum=2.0"),
-        (lambda: PolynomialDecay(3, start_epoch=3), "above start_epoch=3. Received: epochs=3"),
-        (lambda: PolynomialDecay(3, power=0), "Received: power=0"),
-        (lambda: PolynomialDecay(3, minimum=-1), "Received: minimum=-1"),
-        (lambda: StepDecay({}), "dictionary of an epoch's number and its factor. Received: factors={}"),
-        (lambda: StepDecay({2: 0.1, 1: 0.1}), r"must rise.* Received: factors=\{2: 0.1, 1: 0.1\}"),
-        (lambda: StepDecay({0.5: 0.1}), "whole numbers, 0 or more. Received: epoch 0.5"),
-        (lambda: StepDecay({1: 0}), r"Received: factors\[1\]=0"),
-        (lambda: CyclicalLearningRate(1.0), r"in \[0, 1\). Received: minimum=1.0"),
-        (lambda: CyclicalLearningRate(0.1, 0), "Received: step_epochs=0"),
-        (lambda: CyclicalLearningRate(0.1, shape="round"), "Received: shape='round'"),
+        (lambda: LearningRateWarmup(epochs=0), {"epochs": 0}),
+        (lambda: LearningRateWarmup(start=0.0), {"start": 0.0}),
+        (lambda: LearningRateWarmup(shape="cubic"), {"shape": "cubic"}),
+        (lambda: LearningRateScaling(0), {"base_batch_size": 0}),
+        (lambda: LearningRateScaling(8, "cubic"), {"rule": "cubic"}),
+        (lambda: LearningRateScaling(8, batch_size=-1), {"batch_size": -1}),
+        (lambda: CosineAnnealing(0), {"T_0": 0}),
+        (lambda: CosineAnnealing(1, 0.5), {"T_mult": 0.5}),
+        (lambda: CosineAnnealing(1, minimum=2.0), {"minimum": 2.0}),
+        (lambda: PolynomialDecay(3, start_epoch=3), {"epochs": 3}),
+        (lambda: PolynomialDecay(3, power=0), {"power": 0}),
+        (lambda: PolynomialDecay(3, minimum=-1), {"minimum": -1}),
+        (lambda: StepDecay({}), {"factors": {}}),
+        (lambda: StepDecay({2: 0.1, 1: 0.1}), {"factors": {2: 0.1, 1: 0.1}}),
+        (lambda: StepDecay({0.5: 0.1}), {"epoch": 0.5}),
+        (lambda: StepDecay({1: 0}), {"factors[1]": 0}),
+        (lambda: CyclicalLearningRate(1.0), {"minimum": 1.0}),
+        (lambda: CyclicalLearningRate(0.1, 0), {"step_epochs": 0}),
+        (lambda: CyclicalLearningRate(0.1, shape="round"), {"shape": "round"}),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(make, facts):
+    with refused(InvalidArgumentError, **facts):
         make()

@@ -3,11 +3,13 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CosineAnnealing, LearningRateWarmup, RollbackOnDivergence
 from tfdist.callbacks.rollback_on_divergence import Divergence
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 from tfdist.state.callback_states import collect_numbers, restore_numbers
@@ -52,8 +54,8 @@ def assert_same(first, second):
         np.testing.assert_array_equal(mine, other)
 
 
-def test_goes_back_and_the_data_come_again():
-    """States are kept at 0, 2, 4, 6; the weights break after 5, so that of 4 is good, and the steps 7 to 11 have batches 4 to 8."""
+def test_rolls_back_and_replays_the_data():
+    """Snapshots are at 0, 2, 4, 6; the weights break after 5, so that of 4 is good, and steps 7 to 11 have batches 4 to 8."""
     model, history = fit(RollbackOnDivergence(every_steps=2, skip_batches=False), Poison(5))
     expected, _ = fit(data=batches(range(9)))
     assert history["rollbacks"] == [1]
@@ -70,7 +72,7 @@ def test_logs_are_means_but_it_looks_at_each_batch():
     means = np.cumsum(losses) / np.arange(1, 5)
     found = [rollback._loss_of_batch(batch, {"loss": mean}) for batch, mean in enumerate(means)]
     np.testing.assert_allclose(found, losses)
-    with pytest.raises(ValueError, match=r"which must be in the logs. Received: \['mae'\]"):
+    with refused(UnsupportedError, logs=["mae"]):
         rollback._loss_of_batch(4, {"mae": 1.0})
 
 
@@ -106,7 +108,7 @@ def test_bad_data_end_training_unless_they_are_skipped():
     assert_same(model, expected)
 
 
-def test_the_rate_is_lowered_and_velocities_go_by_it():
+def test_the_rate_is_lowered_with_momentum_correction():
     def sgd():
         return keras.optimizers.SGD(0.1, momentum=0.9)
 
@@ -136,7 +138,7 @@ def test_the_rate_is_lowered_and_velocities_go_by_it():
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
-def test_every_state_comes_back():
+def test_all_state_is_restored():
     def optimizer():
         return LossScaleOptimizer(GradientAccumulation(keras.optimizers.Adam(0.01), 2), 64.0, 3)
 
@@ -149,9 +151,9 @@ def test_every_state_comes_back():
 
 def test_wrong_arguments_and_divergence():
     for argument, value in (("threshold", 1.0), ("every_steps", 0), ("rate_factor", 0.0), ("rate_factor", 2), ("max_rollbacks", 0)):
-        with pytest.raises(ValueError, match=f"Received: {argument}={value}"):
+        with refused(InvalidArgumentError, **{argument: value}):
             RollbackOnDivergence(**{argument: value})
-    with pytest.raises(RuntimeError, match="from its first batch"):
+    with pytest.raises(RuntimeError, match="batch 0, after 0 rollbacks"):
         fit(RollbackOnDivergence(), data=tf.data.Dataset.from_tensor_slices((X * np.nan, Y)).batch(4))
     one = Divergence(2.0)
     assert not any(one.is_reached(loss) for loss in [3.0, 1.0, *[1.0] * 60])
@@ -161,8 +163,8 @@ def test_wrong_arguments_and_divergence():
     assert not Divergence(None).is_reached(1e30)
 
 
-def test_a_rank_that_joins_goes_back_where_the_others_do():
-    """It comes in batch 3; the others keep the states at 0, 2 and 4."""
+def test_a_joining_worker_rolls_back_with_the_others():
+    """It comes in batch 3; the others take snapshots at 0, 2 and 4."""
     ranks = [RollbackOnDivergence(every_steps=2) for _ in range(2)]
     for each in ranks:
         each.set_model(fit()[0])
@@ -194,7 +196,7 @@ def test_all_ranks_go_back():
     expected, _ = fit(data=batches([0, 1, 2, 3, 6, 7, 8, 9, 10, 11]), strategy=strategy)
     assert_same(model, expected)
     assert_equal_on_all_ranks(strategy, model.get_weights())
-    # The same place in the data on all.
+    # All ranks have the same data position.
     model, history = fit(RollbackOnDivergence(every_steps=2, skip_batches=False), Poison(5), strategy=strategy)
     expected, _ = fit(data=batches(range(9)), strategy=strategy)
     assert history["rollbacks"] == [1]

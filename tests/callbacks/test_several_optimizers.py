@@ -1,4 +1,4 @@
-"""A model with optimizers of its own, as a GAN has two: what saves training, or takes it back, must know of all."""
+"""A model with optimizers of its own, as a GAN has two: checkpoints and rollbacks must cover all of them."""
 
 import tempfile
 
@@ -8,8 +8,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
+from tfdist.errors import UnsupportedError
 from tfdist.optimizers import GlobalClip
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype("float32")
@@ -52,7 +54,7 @@ def train(strategy, *callbacks, x=X, y=Y, epochs=1, kind=Pair):
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
-def test_all_go_on_from_a_file():
+def test_all_resume_from_a_checkpoint():
     strategy = tfdist.HierarchicalStrategy()
     with tempfile.TemporaryDirectory() as folder:  # rank 0's is the one that is used
         whole = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
@@ -86,7 +88,7 @@ def test_one_may_scale_the_loss(tmp_path):
 
 
 @pytest.mark.parametrize(("every_steps", "kept_rows"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
-def test_all_go_back(every_steps, kept_rows):
+def test_all_roll_back(every_steps, kept_rows):
     strategy, broken = tfdist.HierarchicalStrategy(), X.copy()
     broken[8] = np.nan
     found = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
@@ -104,5 +106,5 @@ def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
         def trained(self):
             return self.halves[0].trainable_weights, [outside]
 
-    with pytest.raises(ValueError, match=r"make it by `add_weight`.*Received: Adagrad"):
+    with refused(UnsupportedError, optimizer="Adagrad"):
         train(tf.distribute.get_strategy(), CheckpointAndResume(tmp_path), kind=Tempered)

@@ -17,7 +17,7 @@ from tests.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import LearningRateWarmup, TrainingReport
 from tfdist.callbacks._parts.report_writers import panels_of
-from tfdist.callbacks.training_report import tell_input
+from tfdist.callbacks.training_report import input_advice
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
@@ -78,7 +78,7 @@ def test_all_files_say_the_same(tmp_path):
     assert image.startswith(b"\x89PNG")
     assert page.count("<tr>") == 4
     assert f"<td>{history['loss'][2]:.6g}</td>" in page
-    # A run that goes on has all epochs.
+    # A resumed run has all epochs.
     again = TrainingReport(tmp_path)
     again.set_state(report.get_state())
     assert [row["epoch"] for row in again.get_state()["rows"]] == [0, 1, 2]
@@ -186,7 +186,7 @@ def fit_batches(strategy, data, callbacks, **kwargs):
 
 
 @on_ranks(Layout(1, 1), Layout(1, 2))
-def test_slow_input_is_told():
+def test_slow_input_is_reported():
     lines, report = [], TrainingReport("slow")
     log = logging.getLogger("tfdist.callbacks.training_report")
     log.setLevel(logging.INFO)
@@ -200,7 +200,7 @@ def test_slow_input_is_told():
     assert "input_rank" not in last
     assert len(lines) == 1
     assert re.match(r"Training waits for its input: \d\d% of a step in epoch 1\.", lines[0])
-    assert tell_input(last) in pathlib.Path("slow", "report.html").read_text()
+    assert input_advice(last) in pathlib.Path("slow", "report.html").read_text()
     # Batches to validate on are no part of a step.
     report = TrainingReport("fast")
     fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)  # a call of Python takes 2 ms
@@ -221,7 +221,7 @@ def test_the_rank_with_slow_input_is_named():
     assert last["input_rank"] == 1
     assert 0.05 < last["input_s"] < 0.17
     assert parts_of(last) == pytest.approx(last["step_s"])
-    assert ", longest on rank 1." in tell_input(last)
+    assert ", longest on rank 1." in input_advice(last)
     # On one rank alone it has nobody to ask, and does not wait for an answer.
     report = TrainingReport("one")
     fit_batches(strategy, data, [report] if strategy.is_chief else [])
@@ -232,9 +232,9 @@ def test_the_rank_with_slow_input_is_named():
 
 
 def test_an_epoch_of_one_step_says_nothing():
-    assert not tell_input({"epoch": 0, "step_s": math.nan, "input_s": math.nan})
+    assert not input_advice({"epoch": 0, "step_s": math.nan, "input_s": math.nan})
 
 
-def test_what_it_costs_to_hand_over_a_batch_is_not_told():
-    assert not tell_input({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
-    assert tell_input({"epoch": 0, "step_s": 0.03, "input_s": 0.01})
+def test_fetch_overhead_is_not_reported():
+    assert not input_advice({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
+    assert input_advice({"epoch": 0, "step_s": 0.03, "input_s": 0.01})

@@ -17,5 +17,5 @@ def some_gradients(variables, step):
 
 
 def apply(optimizer, gradients, variables):
-    """One step, as in a training loop of one's own."""
+    """One step, as in a custom training loop."""
     optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))

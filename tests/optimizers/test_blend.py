@@ -3,6 +3,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_same_training, mlp, some_data, train
@@ -10,6 +11,7 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.learning_rate import rate_variable
 from tfdist._compat.optimizers.slots import forget
 from tfdist.callbacks import GradientNoise, LearningRateWarmup
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import Blend, DGC, GradientAccumulation
 
@@ -41,7 +43,7 @@ def test_the_ends_are_the_optimizers_themselves():
             np.testing.assert_array_equal(mine, other)
 
 
-def test_what_has_no_share_may_be_infinite():
+def test_an_optimizer_with_share_zero_may_diverge():
     variables, blend = some_variables(), Blend(sgd(), sgd(3e38))
     apply(blend, [100 * gradient for gradient in some_gradients(variables, 0)], variables)
     assert all(np.isfinite(variable.numpy()).all() for variable in variables)
@@ -83,20 +85,36 @@ def test_rates_noise_and_restarts_reach_both():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "kind", "facts", "hint"),
     [
-        (lambda: Blend(GradientAccumulation(sgd(), 2), adam()), "accumulation goes around.* Received: GradientAccumulation"),
-        (lambda: Blend(sgd(), LossScaleOptimizer(adam())), "loss scaling goes around.* Received: LossScaleOptimizer"),
-        (lambda: Blend(sgd(), DGC(0.1)), "it sums itself. Received: DGC"),
-        (lambda: Blend(keras.optimizers.SGD(0.1, use_ema=True), adam()), "the average of the weights.* Received: SGD"),
-        (lambda: Blend(keras.optimizers.SGD(0.0), adam()), "above 0. Received: learning_rate=0.0"),
-        (lambda: Blend(sgd(), sgd(keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.5))), "a number, not a schedule"),
-        (lambda: Blend(sgd(), "adam"), "goes around a Keras optimizer"),
+        (
+            lambda: Blend(GradientAccumulation(sgd(), 2), adam()),
+            InvalidArgumentError,
+            {"optimizer": "GradientAccumulation"},
+            "GradientAccumulation(Blend(",
+        ),
+        (
+            lambda: Blend(sgd(), LossScaleOptimizer(adam())),
+            InvalidArgumentError,
+            {"optimizer": "LossScaleOptimizer"},
+            "LossScaleOptimizer(Blend(",
+        ),
+        (lambda: Blend(sgd(), DGC(0.1)), InvalidArgumentError, {"optimizer": "DGC"}, ""),
+        (lambda: Blend(keras.optimizers.SGD(0.1, use_ema=True), adam()), InvalidArgumentError, {"optimizer": "SGD"}, "use_ema"),
+        (lambda: Blend(keras.optimizers.SGD(0.0), adam()), InvalidArgumentError, {"learning_rate": 0.0}, ""),
+        (
+            lambda: Blend(sgd(), sgd(keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.5))),
+            UnsupportedError,
+            {"learning_rate": "ExponentialDecay"},
+            "",
+        ),
+        (lambda: Blend(sgd(), "adam"), InvalidArgumentError, {"optimizer": "adam"}, ""),
     ],
 )
-def test_wrong_optimizers(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_optimizers(make, kind, facts, hint):
+    with refused(kind, **facts) as caught:
         make()
+    assert hint in str(caught.value)
 
 
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))

@@ -7,11 +7,13 @@ import tensorflow as tf
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import DGC, dgc
 
 SHAPE = (20, 30)
@@ -26,7 +28,7 @@ def gradients_of(seed, steps, shape=SHAPE):
     return [tf.constant(generator.normal(size=shape).astype("float32")) for _ in range(steps)]
 
 
-def kept(optimizer, variable, name="residual"):
+def state_of(optimizer, variable, name="residual"):
     return optimizer.slot(name, variable).numpy().reshape(SHAPE)
 
 
@@ -52,8 +54,8 @@ def test_equals_its_twin(nesterov):
     assert 0.05 < np.mean(chosen_of) < 0.14
     expected_w, u, v = twin([g.numpy() for g in steps], 0.9, 0.5, nesterov, chosen_of)
     np.testing.assert_allclose(w.numpy(), expected_w, atol=1e-5)
-    np.testing.assert_allclose(kept(optimizer, w, "velocity"), u, atol=1e-5)
-    np.testing.assert_allclose(kept(optimizer, w), v, atol=1e-5)
+    np.testing.assert_allclose(state_of(optimizer, w, "velocity"), u, atol=1e-5)
+    np.testing.assert_allclose(state_of(optimizer, w), v, atol=1e-5)
 
 
 def test_golden_steps():
@@ -84,7 +86,7 @@ def test_golden_steps():
     st.sampled_from(["float32", "float16"]),
     st.sampled_from([1e-6, 1.0, 1e4]),
 )
-def test_sent_and_kept_are_gradient_and_kept_before(seed, sparsity, momentum, values, scale):
+def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum, values, scale):
     w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=momentum, sparsity=sparsity, values=values)
     velocity, residual = np.zeros(SHAPE), np.zeros(SHAPE)
     for gradient in gradients_of(seed, 4):
@@ -93,12 +95,12 @@ def test_sent_and_kept_are_gradient_and_kept_before(seed, sparsity, momentum, va
         sent = before - w.numpy()
         velocity = momentum * velocity + scale * gradient.numpy()
         tolerance = 1e-5 * max(np.abs(residual + velocity).max(), np.abs(before).max())
-        np.testing.assert_allclose(sent + kept(optimizer, w), residual + velocity, atol=tolerance)
-        velocity, residual = kept(optimizer, w, "velocity").astype(np.float64), kept(optimizer, w).astype(np.float64)
+        np.testing.assert_allclose(sent + state_of(optimizer, w), residual + velocity, atol=tolerance)
+        velocity, residual = state_of(optimizer, w, "velocity").astype(np.float64), state_of(optimizer, w).astype(np.float64)
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_nothing_left_out_is_momentum_sgd(nesterov):
+def test_zero_sparsity_is_momentum_sgd(nesterov):
     ours, theirs = tf.Variable(tf.ones(SHAPE)), tf.Variable(tf.ones(SHAPE))
     dgc = make(learning_rate=0.1, sparsity=0.0, nesterov=nesterov, weight_decay=0.01)
     sgd = keras.optimizers.SGD(0.1, momentum=0.9, nesterov=nesterov, weight_decay=0.01)
@@ -125,12 +127,12 @@ def test_weights_of_other_types(dtype):
     assert all(np.all(tf.cast(variable, "float32") == 0.5) for variable in variables)
 
 
-def test_what_is_not_finite_is_sent_and_not_kept():
+def test_non_finite_values_leave_no_residual():
     w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0)
     gradient = gradients_of(8, 1)[0].numpy()
     gradient[3, 4], gradient[5, 6] = np.inf, np.nan
     apply(optimizer, [tf.constant(gradient)], [w])
-    assert np.isfinite(kept(optimizer, w)).all()
+    assert np.isfinite(state_of(optimizer, w)).all()
     assert not np.isfinite(w.numpy()[[3, 5], [4, 6]]).any()
 
 
@@ -177,21 +179,21 @@ def test_clipping(kwargs, norm):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    "arguments",
     [
-        ({"sparsity": 1.0}, "Received: sparsity=1.0"),
-        ({"rampup": (0.9, 0.5)}, "`rampup` must rise"),
-        ({"momentum": -0.1}, r"`momentum` must be a number in \[0, 1\). Received: momentum=-0.1"),
-        ({"dense_below": -1}, "Received: dense_below=-1"),
-        ({"values": "int8"}, r"must be one of \['float32', 'float16'\]. Received: values='int8'"),
-        ({"clipnorm": -1.0}, "Received: clipnorm=-1.0"),
-        ({"clipnorm": 1.0, "global_clipnorm": 1.0}, "not both"),
-        ({"clipvalue": 1.0}, "DGC clips by norm"),
-        ({"learning_rate": 1}, "Received: learning_rate=1"),
+        {"sparsity": 1.0},
+        {"rampup": (0.9, 0.5)},
+        {"momentum": -0.1},
+        {"dense_below": -1},
+        {"values": "int8"},
+        {"clipnorm": -1.0},
+        {"clipnorm": 1.0, "global_clipnorm": 1.0},
+        {"clipvalue": 1.0},
+        {"learning_rate": 1},
     ],
 )
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(arguments):
+    with refused(InvalidArgumentError, **arguments):
         DGC(**arguments)
 
 
@@ -205,8 +207,8 @@ def step_under(strategy, optimizer, w):
     return tf.function(lambda gradients: strategy.run(replica, (gradients,)))
 
 
-def total_kept(strategy, optimizer, w):
-    own = kept(optimizer, w)
+def total_residual(strategy, optimizer, w):
+    own = state_of(optimizer, w)
     return group_of(strategy).all_gather_stacked(own).sum(0)
 
 
@@ -224,12 +226,12 @@ def test_over_ranks_nothing_is_lost():
             step(gradients)
             expected -= gradients.numpy().sum(0)
             weights = strategy.experimental_local_results(w)
-            np.testing.assert_allclose(weights[0].numpy() - total_kept(strategy, optimizer, w), expected, atol=1e-4)
+            np.testing.assert_allclose(weights[0].numpy() - total_residual(strategy, optimizer, w), expected, atol=1e-4)
             for copy in weights:  # the same bits everywhere
                 everywhere = group_of(strategy).all_gather_stacked(copy.numpy())
                 assert (everywhere == weights[0].numpy()).all()
-        assert (total_kept(strategy, optimizer, w) == 0).all() == (1 - sparsity >= 1 / strategy.size)
-    # What each rank has is clipped to the norm over the square root of their number.
+        assert (total_residual(strategy, optimizer, w) == 0).all() == (1 - sparsity >= 1 / strategy.size)
+    # Each rank's gradient is clipped to the norm over the square root of their number.
     with strategy.scope():
         w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=0.0, clipnorm=0.5)
         optimizer.build([w])
@@ -278,21 +280,21 @@ def test_files_hold_what_a_rank_keeps():
         optimizer.build([w])
         loaded.build([w])
     step_under(strategy, optimizer, w)(gradients_of(5, 1, (2, *SHAPE))[0])
-    mine = kept(optimizer, w)
+    mine = state_of(optimizer, w)
     store = {}
     optimizer.save_own_variables(store)
     loaded.load_own_variables(store)
-    np.testing.assert_array_equal(kept(loaded, w), mine)
-    np.testing.assert_array_equal(kept(loaded, w, "velocity"), kept(optimizer, w, "velocity"))
+    np.testing.assert_array_equal(state_of(loaded, w), mine)
+    np.testing.assert_array_equal(state_of(loaded, w, "velocity"), state_of(optimizer, w, "velocity"))
     assert not said.lines
-    # One file for all: what the other rank kept is dropped, what this one kept is there once.
+    # One file for all: the other rank's residual is dropped, and this rank's is counted once.
     variables = optimizer.variables() if callable(optimizer.variables) else optimizer.variables
     strategy.extended.runner.initial_values.broadcast([unwrap(variable) for variable in variables])
-    np.testing.assert_array_equal(kept(optimizer, w), mine)
+    np.testing.assert_array_equal(state_of(optimizer, w), mine)
     of_rank_0 = {key: strategy.extended.group.broadcast_array(np.asarray(value)) for key, value in store.items()}
     loaded.load_own_variables(of_rank_0)
-    assert [line[:40] for line in said.lines] == ["WARNING: What rank 0 of 2 had not sent g"] * strategy.rank
-    total = total_kept(strategy, loaded, w)
+    assert [line[:37] for line in said.lines] == ["WARNING: The residuals of rank 0 of 2"] * strategy.rank
+    total = total_residual(strategy, loaded, w)
     np.testing.assert_array_equal(total, strategy.extended.group.broadcast_array(mine))
 
 
@@ -304,23 +306,23 @@ def test_tensorflow_strategies_with_several_processes_are_refused():
     class SeveralProcesses:
         extended = Extended()
 
-    with pytest.raises(ValueError, match=r"needs tfdist.HierarchicalStrategy. Received: SeveralProcesses"):
+    with refused(UnsupportedError, strategy="SeveralProcesses"):
         _ = group_of(SeveralProcesses()).size
 
 
 @pytest.mark.parametrize(
-    ("sparsity", "rampup", "rampup_steps", "message"),
+    ("sparsity", "rampup", "rampup_steps", "facts"),
     [
-        (1.0, (), 1, r"`sparsity` .* in \[0, 1\). Received: sparsity=1.0"),
-        (-0.1, (), 1, "Received: sparsity=-0.1"),
-        (True, (), 1, "Received: sparsity=True"),
-        (0.9, (0.5, 0.4), 1, r"`rampup` must rise.* Received: rampup=\(0.5, 0.4\), sparsity=0.9"),
-        (0.9, (0.95,), 1, "stay below `sparsity`"),
-        (0.9, (1.5,), 1, r"Received: rampup\[0\]=1.5"),
-        (0.9, (0.5,), 0, "whole number of steps, 1 or more. Received: rampup_steps=0"),
-        (0.9, (0.5,), 2.0, "Received: rampup_steps=2.0"),
+        (1.0, (), 1, {"sparsity": 1.0}),
+        (-0.1, (), 1, {"sparsity": -0.1}),
+        (True, (), 1, {"sparsity": True}),
+        (0.9, (0.5, 0.4), 1, {"rampup": (0.5, 0.4), "sparsity": 0.9}),
+        (0.9, (0.95,), 1, {"rampup": (0.95,), "sparsity": 0.9}),
+        (0.9, (1.5,), 1, {"rampup[0]": 1.5}),
+        (0.9, (0.5,), 0, {"rampup_steps": 0}),
+        (0.9, (0.5,), 2.0, {"rampup_steps": 2.0}),
     ],
 )
-def test_wrong_ramps(sparsity, rampup, rampup_steps, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_ramps(sparsity, rampup, rampup_steps, facts):
+    with refused(InvalidArgumentError, **facts):
         DGC(sparsity=sparsity, rampup=rampup, rampup_steps=rampup_steps)

@@ -1,14 +1,16 @@
-"""What holds for every optimizer of ours, in a table."""
+"""Properties that all optimizers of tfdist share."""
 
 import keras
 import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy, mixed_precision
+from tfdist.errors import UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import Blend, DGC, GlobalClip, GradientAccumulation, LARS, RMSpropToSGD
 
@@ -75,7 +77,7 @@ def test_config_round_trip(name):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_saving_and_loading_go_on_where_they_were(name, tmp_path):
+def test_saving_and_loading_resume_exactly(name, tmp_path):
     data = some_data(rows=40)
     model = mlp()
     model.compile(OPTIMIZERS[name](), "mse")
@@ -126,12 +128,17 @@ def test_an_optimizer_that_has_trained_elsewhere_is_refused():
     with strategy.scope():
         model = mlp()
         model.compile(optimizer, "mse")
-    with pytest.raises(ValueError, match="Make a new one for this strategy. Received: SGD, built elsewhere"):
+    with refused(UnsupportedError, optimizer="SGD"):
         model.fit(*some_data(), verbose=0)
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
-def test_equal_to_one_process():
+def test_on_ranks():
+    check_equal_to_one_process()
+    check_half_precision_learns_and_is_equal_on_all_ranks()  # last, since it sets the global policy
+
+
+def check_equal_to_one_process():
     strategy = HierarchicalStrategy()
     for name, optimizer in OPTIMIZERS.items():
         # With several ranks each has the largest elements of its own, so that only the dense ones are those of one process.
@@ -143,8 +150,7 @@ def test_equal_to_one_process():
         assert_same_training(results, 2e-4 if "float16" in str(results[0][0].optimizer.get_config()) else 1e-5)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
-def test_learns_in_half_precision_and_is_equal_on_all_ranks():
+def check_half_precision_learns_and_is_equal_on_all_ranks():
     strategy = HierarchicalStrategy(compression="fp16")
     mixed_precision.set_global_policy("mixed_float16")
     x, y = some_data(rows=64)

@@ -3,9 +3,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tfdist import HierarchicalStrategy
+from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 
@@ -23,7 +25,7 @@ def test_in_one_replica_it_is_keras_own_clipping(kind):
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
-def test_the_sum_is_clipped():
+def test_clipping_follows_the_all_reduce():
     """Gradients +10 and -9: of norm 1 after the sum. Clipped before, they would be +1 and -1."""
     strategy = HierarchicalStrategy()
     with strategy.scope():
@@ -46,18 +48,31 @@ def test_the_sum_is_clipped():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "facts", "hint"),
     [
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1)), "Received: clipnorm=None, global_clipnorm=None"),
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=1.0, global_clipnorm=1.0), "only one of them"),
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=0.0), "above 0. Received: clipnorm=0.0"),
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1, clipnorm=1.0), clipnorm=1.0), "it clips already"),
-        (lambda: GlobalClip("sgd", clipnorm=1.0), "goes around a Keras optimizer. Received: optimizer='sgd'"),
-        (lambda: GlobalClip(GradientAccumulation(keras.optimizers.SGD(0.1), 2), clipnorm=1.0), "accumulation goes around"),
-        (lambda: GlobalClip(DGC(), clipnorm=1.0), "it sums itself"),
-        (lambda: GlobalClip(LossScaleOptimizer(keras.optimizers.SGD(0.1)), clipnorm=1.0), "loss scaling goes around"),
+        (lambda: GlobalClip(keras.optimizers.SGD(0.1)), {"clipnorm": None, "global_clipnorm": None}, ""),
+        (
+            lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=1.0, global_clipnorm=1.0),
+            {"clipnorm": 1.0, "global_clipnorm": 1.0},
+            "",
+        ),
+        (lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=0.0), {"clipnorm": 0.0}, ""),
+        (lambda: GlobalClip(keras.optimizers.SGD(0.1, clipnorm=1.0), clipnorm=1.0), {"optimizer": "SGD"}, ""),
+        (lambda: GlobalClip("sgd", clipnorm=1.0), {"optimizer": "sgd"}, ""),
+        (
+            lambda: GlobalClip(GradientAccumulation(keras.optimizers.SGD(0.1), 2), clipnorm=1.0),
+            {"optimizer": "GradientAccumulation"},
+            "GradientAccumulation(GlobalClip(",
+        ),
+        (lambda: GlobalClip(DGC(), clipnorm=1.0), {"optimizer": "DGC"}, "`clipnorm`"),
+        (
+            lambda: GlobalClip(LossScaleOptimizer(keras.optimizers.SGD(0.1)), clipnorm=1.0),
+            {"optimizer": "LossScaleOptimizer"},
+            "LossScaleOptimizer(GlobalClip(",
+        ),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(make, facts, hint):
+    with refused(InvalidArgumentError, **facts) as caught:
         make()
+    assert hint in str(caught.value)

@@ -3,10 +3,12 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 
@@ -48,7 +50,7 @@ def test_equals_one_process():
 def test_nothing_is_sent_but_in_the_last_batch():
     strategy = HierarchicalStrategy(algorithm="engine")
     sums = []
-    control = strategy.extended.group._executor._backend.control  # sums what is short
+    control = strategy.extended.group._executor._backend.control  # all-reduces small messages
     plain = control.all_reduce_array
     control.all_reduce_array = lambda array: sums.append(array.size) or plain(array)
     with strategy.scope():
@@ -92,7 +94,7 @@ def test_an_exclusion_reaches_the_other_optimizer():
     assert (float(weight[0]), float(bias[0])) == (0.5, 1.0)
 
 
-def test_what_is_not_finite_does_not_stay():
+def test_non_finite_gradients_do_not_persist():
     """It stayed in the buffer for ever (horovod#2957)."""
     for gradients in ((1.0, np.nan), (np.nan, 1.0)):
         w, optimizer = tf.Variable(0.0), GradientAccumulation(keras.optimizers.SGD(1.0), 2)
@@ -103,15 +105,18 @@ def test_what_is_not_finite_does_not_stay():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "facts"),
     [
-        (lambda: GradientAccumulation(keras.optimizers.SGD(0.1), 0), "1 or more. Received: steps=0"),
-        (lambda: GradientAccumulation(keras.optimizers.SGD(0.1), 2.0), "Received: steps=2.0"),
-        (lambda: GradientAccumulation("sgd", 2), "Received: optimizer='sgd'"),
-        (lambda: GradientAccumulation(GradientAccumulation(keras.optimizers.SGD(0.1), 2), 2), "that accumulates"),
-        (lambda: GradientAccumulation(LossScaleOptimizer(keras.optimizers.SGD(0.1)), 2), "LossScaleOptimizer.GradientAccumulation"),
+        (lambda: GradientAccumulation(keras.optimizers.SGD(0.1), 0), {"steps": 0}),
+        (lambda: GradientAccumulation(keras.optimizers.SGD(0.1), 2.0), {"steps": 2.0}),
+        (lambda: GradientAccumulation("sgd", 2), {"optimizer": "sgd"}),
+        (
+            lambda: GradientAccumulation(GradientAccumulation(keras.optimizers.SGD(0.1), 2), 2),
+            {"optimizer": "GradientAccumulation"},
+        ),
+        (lambda: GradientAccumulation(LossScaleOptimizer(keras.optimizers.SGD(0.1)), 2), {"optimizer": "LossScaleOptimizer"}),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(make, facts):
+    with refused(InvalidArgumentError, **facts):
         make()

@@ -3,11 +3,13 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist._compat.variables import unwrap
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import LARS
 
 
@@ -133,22 +135,22 @@ def test_slices_have_plain_momentum(nesterov):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "facts"),
     [
-        ({"momentum": 1.0}, r"`momentum` must be a number in \[0, 1\). Received: momentum=1.0"),
-        ({"momentum": keras.optimizers.schedules.ExponentialDecay(0.9, 1, 0.9)}, "`momentum` must be a number"),
-        ({"weight_decay": -1e-4}, "Received: weight_decay=-0.0001"),
-        ({"trust_coefficient": 0.0}, "Received: trust_coefficient=0.0"),
-        ({"epsilon": -1.0}, "Received: epsilon=-1.0"),
-        ({"weight_decay_multipliers": {"a": -1}}, r"Received: weight_decay_multipliers\['a'\]=-1"),
-        ({"exclude_from_layer_adaptation": "bias"}, "list of regular expressions, not one string. Received: exclude.*='bias'"),
-        ({"exclude_from_layer_adaptation": ["("]}, r"must hold regular expressions .*Received: '\('"),
-        ({"learning_rate": 1}, "must be a float or a LearningRateSchedule.*Received: learning_rate=1"),
-        ({"learning_rate": -0.1}, "must be 0 or more.*Received: learning_rate=-0.1"),
+        ({"momentum": 1.0}, {"momentum": 1.0}),
+        ({"momentum": keras.optimizers.schedules.ExponentialDecay(0.9, 1, 0.9)}, {"momentum": ...}),
+        ({"weight_decay": -1e-4}, {"weight_decay": -1e-4}),
+        ({"trust_coefficient": 0.0}, {"trust_coefficient": 0.0}),
+        ({"epsilon": -1.0}, {"epsilon": -1.0}),
+        ({"weight_decay_multipliers": {"a": -1}}, {"weight_decay_multipliers['a']": -1}),
+        ({"exclude_from_layer_adaptation": "bias"}, {"exclude_from_layer_adaptation": "bias"}),
+        ({"exclude_from_layer_adaptation": ["("]}, {"pattern": "("}),
+        ({"learning_rate": 1}, {"learning_rate": 1}),
+        ({"learning_rate": -0.1}, {"learning_rate": -0.1}),
     ],
 )
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(arguments, facts):
+    with refused(InvalidArgumentError, **facts):
         LARS(**arguments)
 
 
@@ -166,7 +168,7 @@ def test_wrong_arguments(arguments, message):
         ("embedding/embeddings", False),
     ],
 )
-def test_what_has_no_layer(path, found):
+def test_default_exclusions(path, found):
     assert LARS(weight_decay=0.5)._rule(path) == ((False, 0.0) if found else (True, 0.5))
 
 
@@ -176,5 +178,5 @@ def test_the_first_pattern_counts():
 
 
 def test_an_exclusion_that_would_do_nothing_is_refused():
-    with pytest.raises(ValueError, match="weight_decay_multipliers.* Received: exclude_from_weight_decay"):
+    with refused(UnsupportedError, var_names=["embedding"]):
         LARS().exclude_from_weight_decay(var_names=["embedding"])

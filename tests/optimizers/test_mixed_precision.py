@@ -3,13 +3,15 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
+from tfdist.step.runner import StepRunner
 
 CHECKS = []
 
@@ -24,11 +26,11 @@ def sgd(**kwargs):
     return keras.optimizers.SGD(0.1, momentum=0.9, **kwargs)
 
 
-def fit(strategy, optimizer, bad_rows=(), batches=4):
-    """A few batches of 16 rows, some rows infinite; returns the model."""
+def fit(strategy, optimizer, bad_samples=(), batches=4):
+    """A few batches of 16 samples, some of them infinite; returns the model."""
     x = np.random.default_rng(0).normal(size=(16 * batches, 4)).astype("float32")
     y = x.sum(1, keepdims=True)
-    x[list(bad_rows)] = np.inf
+    x[list(bad_samples)] = np.inf
     initializer = keras.initializers.GlorotUniform(seed=1)
     with strategy.scope():
         hidden = keras.layers.Dense(3, kernel_initializer=initializer)
@@ -56,11 +58,11 @@ def a_scaled_loss_gives_the_same_steps(strategy):
 
 @check
 def an_infinity_on_any_replica_makes_all_skip(strategy):
-    """Rows 16 to 31 are the second batch; its first row is the first replica's, its last one the last replica's."""
-    three = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_rows=[16])
+    """Samples 16 to 31 are the second batch; its first sample is the first replica's, its last one the last replica's."""
+    three = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[16])
     assert all(np.isfinite(weight).all() for weight in three.get_weights())
     for row in (16, 31):
-        model = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_rows=[row])
+        model = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[row])
         assert model.optimizer.scale == 2.0**14
         assert int(model.optimizer.iterations.numpy()) == 3
         assert_same_weights(model, three)
@@ -88,7 +90,7 @@ def a_skipped_step_leaves_what_is_kept_as_it_was(strategy):
 
 
 class MeanOfRows(keras.layers.Layer):
-    """Adds a part of the rows' mean, which is NaN where there are none, and so is the gradient of the part."""
+    """Adds a part of the samples' mean, which is NaN where there are none, and so is the gradient of the part."""
 
     def build(self, shape):
         self.part = self.add_weight(name="part", shape=(), initializer="ones")
@@ -99,7 +101,7 @@ class MeanOfRows(keras.layers.Layer):
 
 @check
 def a_replica_without_rows_is_no_reason_to_skip(strategy):
-    """The gradients that are kept for a later sum must be free of its NaN."""
+    """The gradients that are accumulated for a later all-reduce must be free of its NaN."""
     x = np.random.default_rng(0).normal(size=(17, 4)).astype("float32")
     for inner in (lambda: GradientAccumulation(sgd(), 2), lambda: DGC(0.01, sparsity=0.6, rampup=(), dense_below=0)):
         keras.utils.set_random_seed(1)  # from some weights it would diverge, and be infinite rightly
@@ -107,7 +109,7 @@ def a_replica_without_rows_is_no_reason_to_skip(strategy):
             layers = [keras.layers.Dense(3), MeanOfRows(), keras.layers.Dense(1)]
             model = keras.Sequential([keras.Input((4,)), *layers])
             model.compile(LossScaleOptimizer(inner(), dynamic_growth_steps=100), lambda t, p: tf.reduce_mean(tf.square(t - p)))
-        model.fit(x, x.sum(1, keepdims=True), batch_size=16, epochs=2, shuffle=False, verbose=0)  # the second batch has one row
+        model.fit(x, x.sum(1, keepdims=True), batch_size=16, epochs=2, shuffle=False, verbose=0)  # the second batch has one sample
         assert model.optimizer.scale == 2.0**15
         assert all(np.isfinite(weight).all() for weight in model.get_weights())
 
@@ -115,11 +117,11 @@ def a_replica_without_rows_is_no_reason_to_skip(strategy):
 @check
 def what_compile_puts_around_an_optimizer_is_made_right(strategy):
     mixed_precision.set_global_policy("mixed_float16")
-    model = fit(strategy, sgd, bad_rows=[31])
+    model = fit(strategy, sgd, bad_samples=[31])
     assert type(model.optimizer) is LossScaleOptimizer
     assert all(np.isfinite(weight).all() for weight in model.get_weights())
     assert_equal_on_all_ranks(strategy, model.get_weights())
-    ours = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_rows=[31])
+    ours = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[31])
     assert not isinstance(ours.optimizer.inner_optimizer, LossScaleOptimizer)
     assert_same_weights(model, ours)
 
@@ -134,7 +136,7 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones")])
         model.compile(sgd(), "mse")
     before = model.get_weights()
-    with pytest.raises(tf.errors.InvalidArgumentError, match="50 steps in a row were skipped.*NaN and infinity in the data"):
+    with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps=50"):
         model.fit(x, np.ones((64, 1)), batch_size=64, epochs=60, shuffle=False, verbose=0)
     assert model.optimizer.scale == 1.0
     assert_equal_on_all_ranks(strategy, model.get_weights())
@@ -145,7 +147,7 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_in_every_layout():
     strategy = HierarchicalStrategy()
-    # What optimizers do by themselves is the same over every engine.
+    # What optimizers do by themselves is the same on every backend.
     together = (an_infinity_on_any_replica_makes_all_skip, a_scale_that_only_falls_ends_with_an_error_on_every_rank)
     for function in CHECKS if strategy.num_replicas_in_sync == 2 else together:
         try:
@@ -165,9 +167,9 @@ def test_the_scale_rises_and_falls():
     assert scales == [4, 8, 8, 4, 2, 2, 2, 2, 4]
 
 
-def test_what_compression_keeps_is_told_the_new_scale(monkeypatch):
+def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     factors = []
-    monkeypatch.setattr(ProcessGroup, "rescale_residuals", lambda self, factor: factors.append(float(factor)))
+    monkeypatch.setattr(StepRunner, "rescale_residuals", lambda self, factor: factors.append(float(factor)))
     weight, optimizer = tf.Variable(1.0), LossScaleOptimizer(sgd(), initial_scale=8, dynamic_growth_steps=2)
     optimizer.build([weight])
     for gradient in (np.inf, 1.0, 1.0):
@@ -179,7 +181,7 @@ def test_only_skipped_steps_in_a_row_end_training():
     w, optimizer = tf.Variable(0.0), LossScaleOptimizer(sgd(), max_skipped_steps=3)
     for gradient in (np.inf, np.inf, 1.0, np.inf, np.inf):
         optimizer.apply_gradients([(tf.constant(gradient), w)])
-    with pytest.raises(tf.errors.InvalidArgumentError, match="3 steps in a row"):
+    with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps=3"):
         optimizer.apply_gradients([(tf.constant(np.inf, tf.float32), w)])
 
 
@@ -200,27 +202,27 @@ def test_keras_own_file_is_read(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "kind", "facts"),
     [
-        (lambda: mixed_precision.set_global_policy("float16"), "must be one of .* Received: policy='float16'"),
-        (lambda: LossScaleOptimizer(sgd(), initial_scale=0.0), "Received: initial_scale=0.0"),
-        (lambda: LossScaleOptimizer(sgd(), dynamic_growth_steps=0), "Received: dynamic_growth_steps=0"),
-        (lambda: LossScaleOptimizer(sgd(), min_scale=-1.0), "Received: min_scale=-1.0"),
-        (lambda: LossScaleOptimizer(sgd(), max_skipped_steps=0), "Received: max_skipped_steps=0"),
-        (lambda: LossScaleOptimizer(LossScaleOptimizer(sgd())), "The loss is scaled once"),
+        (lambda: mixed_precision.set_global_policy("float16"), InvalidArgumentError, {"policy": "float16"}),
+        (lambda: LossScaleOptimizer(sgd(), initial_scale=0.0), InvalidArgumentError, {"initial_scale": 0.0}),
+        (lambda: LossScaleOptimizer(sgd(), dynamic_growth_steps=0), InvalidArgumentError, {"dynamic_growth_steps": 0}),
+        (lambda: LossScaleOptimizer(sgd(), min_scale=-1.0), InvalidArgumentError, {"min_scale": -1.0}),
+        (lambda: LossScaleOptimizer(sgd(), max_skipped_steps=0), InvalidArgumentError, {"max_skipped_steps": 0}),
+        (lambda: LossScaleOptimizer(LossScaleOptimizer(sgd())), UnsupportedError, {"inner_optimizer": "LossScaleOptimizer"}),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(make, kind, facts):
+    with refused(kind, **facts):
         make()
 
 
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 sums before it decides")
 @on_ranks(Layout(1, 2))
-def test_keras_own_class_in_a_loop_of_ones_own_is_refused():
+def test_keras_own_class_is_refused_in_a_custom_training_loop():
     strategy = HierarchicalStrategy()
     with strategy.scope():
         w, optimizer = tf.Variable(1.0), keras.optimizers.LossScaleOptimizer(sgd())
         optimizer.build([w])
-    with pytest.raises(ValueError, match=r"tfdist.mixed_precision.LossScaleOptimizer\(SGD"):
+    with pytest.raises(UnsupportedError, match=r"tfdist.mixed_precision.LossScaleOptimizer\(SGD"):
         strategy.run(lambda: optimizer.apply_gradients([(tf.constant(1.0), w)]))

@@ -3,7 +3,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.optimizers.common import apply, some_gradients, some_variables
+from tfdist.errors import InvalidArgumentError
 from tfdist.optimizers import RMSpropToSGD
 
 
@@ -75,15 +77,8 @@ def test_slices_and_a_rate_of_zero():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        ({"momentum": 1.0}, r"in \[0, 1\). Received: momentum=1.0"),
-        ({"rmsprop_rate": 0.0}, "above 0. Received: rmsprop_rate=0.0"),
-        ({"rho": -0.1}, "Received: rho=-0.1"),
-        ({"epsilon": 0.0}, "Received: epsilon=0.0"),
-        ({"learning_rate": 1}, "Received: learning_rate=1"),
-    ],
+    "arguments", [{"momentum": 1.0}, {"rmsprop_rate": 0.0}, {"rho": -0.1}, {"epsilon": 0.0}, {"learning_rate": 1}]
 )
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(arguments):
+    with refused(InvalidArgumentError, **arguments):
         RMSpropToSGD(**arguments)

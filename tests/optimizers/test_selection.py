@@ -4,6 +4,8 @@ import tensorflow as tf
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.errors import refused
+from tfdist.errors import UnsupportedError
 from tfdist.optimizers.selection import join, sample_of, select, split
 
 
@@ -29,7 +31,7 @@ def test_a_sample_that_misleads_does_not_send_more_than_was_asked_for():
     assert chosen(values, 0.001).size in (100, 101)  # all are equal: the threshold lets everything through
 
 
-def test_samples_of_all_places_have_their_turn():
+def test_every_position_is_sampled_in_turn():
     """A window at the array's beginning, where values are larger, would always ask for too few."""
     values = np.random.default_rng(0).normal(size=100_000)
     values[:40_000] *= 10
@@ -45,7 +47,7 @@ def test_zeros_are_not_sent():
     assert chosen(values, 0.5).tolist() == [3]
 
 
-def test_what_is_not_a_number_is_sent():
+def test_nan_is_sent():
     values = np.random.default_rng(0).normal(size=1000)
     values[[5, 77]] = np.nan, np.inf
     assert {5, 77} <= set(chosen(values, 0.1))
@@ -55,7 +57,7 @@ def test_what_is_not_a_number_is_sent():
 
 @given(st.lists(st.lists(st.integers(0, 9), unique=True, max_size=10), min_size=1, max_size=4), st.booleans())
 @settings(deadline=None, max_examples=30)
-def test_messages_come_back(indices, half):
+def test_message_round_trip(indices, half):
     """Also several that follow one another, as from several ranks, and with arrays from which nothing is sent."""
     lengths = [10] * len(indices)
     dtype = tf.float16 if half else tf.float32
@@ -69,7 +71,7 @@ def test_messages_come_back(indices, half):
 
 
 def test_more_elements_than_indices_can_count():
-    with pytest.raises(ValueError, match=r"at most 2\^31 elements .* Received: 4000000000 elements"):
+    with refused(UnsupportedError, elements=4 * 10**9):
         join([(tf.zeros(0, tf.int32), tf.zeros(0))] * 2, [2 * 10**9] * 2)
 
 

@@ -1,4 +1,4 @@
-"""Optimizers for large batches and thin links: one public class a file."""
+"""Optimizers for large batches and slow networks, one public class per file."""
 
 from tfdist.optimizers.blend import Blend as Blend
 from tfdist.optimizers.dgc import DGC as DGC

@@ -1,10 +1,11 @@
-"""DGC: send a thousandth of the gradient."""
+"""Deep gradient compression (DGC): top-k sparsification with error feedback."""
+
+from __future__ import annotations
 
 import functools
 import itertools
 import logging
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, MutableMapping, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -13,11 +14,13 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.optimizer import LocalOptimizer
 from tfdist.optimizers.global_clip import clip
 from tfdist.optimizers.selection import join, select, split, to_wire
 from tfdist.state.placement import PARTIAL, placement_of, set_placement
-from tfdist.step.runner import runner_of, StepRunner
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _WIRE = {"float32": tf.float32, "float16": tf.float16}
@@ -27,43 +30,44 @@ _KEY = "rank_and_size"
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class DGC(LocalOptimizer):
-    """Momentum SGD that sends what matters of the gradient now, and the rest later: deep gradient compression.
+    """Deep gradient compression: momentum SGD that sends the largest elements of the gradient now, and the others later.
 
     ```
     on each rank, g is the sum over its devices
     g = g * min(1, c / (sqrt(N) * |g|))                          local clipping
     u = m * u + g;   v = v + u                                   momentum correction; Nesterov: v = v + g + m * u
     S = the elements with the largest |v|, 1 - s of them         by the threshold of a sample
-    send v[S];   v[S] = 0;   u[S] = 0                            what is sent is no longer kept; momentum factor masking
+    send v[S];   v[S] = 0;   u[S] = 0                            sent elements leave the residual; momentum factor masking
     w = w - gamma * sum over ranks of v[S]
 
     m: momentum    s: sparsity    c: clipnorm    gamma: learning_rate    N: ranks
     ```
 
-    In every step, what is sent and what is kept is what was kept before and the new gradient: nothing is lost, some of it is late.
-    Variables with one dimension, or few elements, are summed whole, with momentum after the sum. Where 1 - s is 1/N or more, values
-    with their indices would be more than the gradient, and `v` is summed whole. Use it where a link is thin; with one process
-    nothing is sent, but all else is done.
+    In every step, the sent values plus the new residual `v` equal the old residual plus the new gradient: elements are delayed,
+    never lost. One-dimensional and small variables are all-reduced densely, with momentum applied afterwards. If 1 - s is 1/N or
+    more, values and indices would be larger than the gradient, so `v` is all-reduced densely. Use it on slow networks; a single
+    process sends nothing, but computes the same rule.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
         momentum: m, in [0, 1). Defaults to 0.9.
-        nesterov: Whether the step looks ahead. Defaults to `False`.
-        sparsity: s, in [0, 1): the part that is not sent. Defaults to 0.999.
-        rampup: The sparsities before that one, rising. Defaults to `(0.75, 0.9375, 0.984375, 0.996)`.
-        rampup_steps: The steps of each of them; the paper takes an epoch. Defaults to 500.
-        clipnorm: c, for each variable; it is what you would give without DGC. Defaults to `None`.
+        nesterov: Whether to use Nesterov momentum. Defaults to `False`.
+        sparsity: s, in [0, 1): the fraction of elements that is not sent. Defaults to 0.999.
+        rampup: The increasing sparsities of the warm-up. Defaults to `(0.75, 0.9375, 0.984375, 0.996)`.
+        rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to 500.
+        clipnorm: c, for each variable; give the value that you would use without DGC. Defaults to `None`.
         global_clipnorm: c, for all variables together. Defaults to `None`.
-        dense_below: Variables with fewer elements are summed whole. Defaults to 16384.
-        values: What values are sent as, "float32" or "float16"; what is rounded off is kept. Defaults to `"float32"`.
-        momentum_correction: `False` is for comparison: `v` sums up gradients, and momentum comes after the sum. Defaults to `True`.
-        momentum_masking: `False` is for comparison: `u` is never set to 0. Defaults to `True`.
+        dense_below: Variables with fewer elements are all-reduced densely. Defaults to 16384.
+        values: The dtype of sent values, "float32" or "float16"; rounding errors stay in the residual. Defaults to `"float32"`.
+        momentum_correction: `False` is an ablation: `v` sums plain gradients, and momentum follows the sum. Defaults to `True`.
+        momentum_masking: `False` is an ablation: `u` is never set to 0. Defaults to `True`.
         name: The optimizer's name. Defaults to `"DGC"`.
-        **kwargs: What every Keras optimizer takes: `weight_decay`, `use_ema`, `ema_momentum`, `ema_overwrite_frequency`; with Keras
-            3 also `loss_scale_factor` and `gradient_accumulation_steps`. Decay is Keras's: of all weights, on each rank alike.
+        **kwargs: Arguments of every Keras optimizer: `weight_decay`, `use_ema`, `ema_momentum`, `ema_overwrite_frequency`; with
+            Keras 3 also `loss_scale_factor` and `gradient_accumulation_steps`. Weight decay is Keras's: dense, and equal on all
+            ranks.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        InvalidArgumentError: If an argument is out of range.
 
     Example:
         >>> w = tf.Variable(tf.zeros([2, 2]))
@@ -74,17 +78,15 @@ class DGC(LocalOptimizer):
         [[-1.0, -1.5], [0.0, 0.0]]
 
     Reference:
-        Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in its authors' code, the threshold is that of a
-        sample, and where it lets through more than 1.3 times what was asked for, the largest of these are sent. We do not look for
-        another threshold where it lets through less: the rest follows. `gamma` is multiplied after the sum, so that a change of it
-        is felt at once; with momentum, Keras's SGD feels it slowly.
+        Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in the authors' code, the threshold is estimated
+        from a sample, and if more than 1.3 times the target passes it, only the largest elements are sent. If fewer pass, the
+        threshold is not adjusted: the others are sent later. `gamma` is applied after the sum, so a change of it takes effect at
+        once, unlike in Keras's SGD with momentum.
     """
-
-    sends_some = True
 
     def __init__(
         self,
-        learning_rate: Any = 0.1,
+        learning_rate: float | keras.optimizers.schedules.LearningRateSchedule = 0.1,
         momentum: float = 0.9,
         nesterov: bool = False,
         sparsity: float = 0.999,
@@ -97,7 +99,7 @@ class DGC(LocalOptimizer):
         momentum_correction: bool = True,
         momentum_masking: bool = True,
         name: str = "DGC",
-        **kwargs: Any,
+        **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
         check_number("dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more")
@@ -111,7 +113,7 @@ class DGC(LocalOptimizer):
         self.momentum_correction, self.momentum_masking = momentum_correction, momentum_masking
         self._norms = (clipnorm, global_clipnorm)
 
-    def create_slots(self, variables: Sequence[Any]) -> None:
+    def create_slots(self, variables: Sequence[tf.Variable]) -> None:
         self._is_sparse = [len(v.shape) > 1 and v.shape.num_elements() >= self.dense_below for v in map(unwrap, variables)]
         self.add_slots(variables, "velocity", flat=True)
         sparse = [v for v, is_sparse in zip(variables, self._is_sparse, strict=True) if is_sparse]
@@ -119,9 +121,15 @@ class DGC(LocalOptimizer):
         for name in ("residual", "velocity") if self.momentum_correction else ("residual",):
             set_placement([self.slot(name, v) for v in sparse], PARTIAL)
 
-    def step(self, distribution: Any, gradients: list[Any], variables: list[Any], learning_rate: Any) -> None:
+    def step(
+        self,
+        distribution: tf.distribute.Strategy,
+        gradients: list[Gradient],
+        variables: list[tf.Variable],
+        learning_rate: tf.Tensor,
+    ) -> None:
         runner = runner_of(distribution)
-        # The sum over N ranks of gradients that differ at random is sqrt(N) times as long as one of them.
+        # The sum of N independent gradients has sqrt(N) times the norm of one.
         norms = [None if norm is None else norm / runner.group.size**0.5 for norm in self._norms]
         local = clip(runner.context.sum_on_devices(gradients), *norms)
         pairs = list(zip(local, variables, strict=True))
@@ -129,27 +137,27 @@ class DGC(LocalOptimizer):
         dense = [(g, v) for g, v in pairs if not self._is_sparse[self.index_of(v)]]
         rate = tf.cast(learning_rate, tf.float32)
         for gradient, variable in sparse:
-            self._remember(gradient, variable)
+            self._accumulate(gradient, variable)
         for total, (_, variable) in zip(runner.exchange_dense([g for g, _ in dense]), dense, strict=True):
-            self._move(distribution, variable, total, rate, with_momentum=True)
+            self._update_dense(distribution, variable, total, rate, with_momentum=True)
         if sparse:
-            self._exchange(distribution, runner, [v for _, v in sparse], rate)
+            self._exchange(distribution, [v for _, v in sparse], rate)
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms
         settings = {name: getattr(self, name) for name in _SETTINGS}
         others = {"rampup": list(self.rampup), "clipnorm": clipnorm, "global_clipnorm": global_clipnorm}
         return {**super().get_config(), **settings, **others}
 
-    # With a file for each rank, and as many ranks as before, training goes on as if it had never stopped. With one file for all,
-    # what the other ranks had kept is dropped, but nothing is there twice.
+    # With one file per rank and an unchanged number of ranks, training resumes exactly. With one file for all ranks, the
+    # residuals of the other ranks are dropped, but none is counted twice.
 
-    def save_own_variables(self, store: Any) -> None:
+    def save_own_variables(self, store: MutableMapping[str, np.ndarray]) -> None:
         super().save_own_variables(store)
         group = group_of(self._distribution_strategy)
         store[_KEY] = np.array([group.rank, group.size])
 
-    def load_own_variables(self, store: Any) -> None:
+    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
         found = {key: store[key] for key in store.keys() if key != _KEY}  # Keras's store has no iterator
         super().load_own_variables(found)
         group = group_of(self._distribution_strategy)
@@ -157,7 +165,7 @@ class DGC(LocalOptimizer):
         if (rank, size) == (group.rank, group.size):
             return
         _log.warning(
-            "What rank %d of %d had not sent goes to rank %d of %d; what other ranks had not sent is in their files, or dropped.",
+            "The residuals of rank %d of %d are loaded by rank %d of %d; those of other ranks are in their own files, or dropped.",
             rank, size, rank % group.size, group.size,
         )  # fmt: skip
         if rank % group.size != group.rank:
@@ -165,13 +173,13 @@ class DGC(LocalOptimizer):
                 if placement_of(variable) is PARTIAL:
                     variable.assign(tf.zeros_like(variable))
 
-    def _remember(self, gradient: Any, variable: Any) -> None:
-        """Adds what is new to what is kept, in one pass over the data."""
+    def _accumulate(self, gradient: tf.Tensor, variable: tf.Variable) -> None:
+        """Adds a gradient to the residual, in one pass over the data."""
         residual = first_copy(self.slot("residual", variable))
         if not self.momentum_correction:
             residual.assign_add(tf.reshape(gradient, [-1]))
             return
-        # v = v + u, as a step of momentum SGD that goes up.
+        # v = v + u, as a momentum SGD step with a rate of -1.
         tf.raw_ops.ResourceApplyMomentum(
             var=residual.handle,
             accum=first_copy(self.slot("velocity", variable)).handle,
@@ -181,55 +189,59 @@ class DGC(LocalOptimizer):
             use_nesterov=self.nesterov,
         )
 
-    def _exchange(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any) -> None:
+    def _exchange(self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor) -> None:
         stages = [*self.rampup, self.sparsity]
-        # Values and their indices of all ranks would be more than the whole gradient.
-        whole = [(1 - sparsity) * runner.group.size >= 1 for sparsity in stages]
+        # The values and indices of all ranks would be larger than the dense gradient.
+        is_dense = [(1 - sparsity) * group_of(distribution).size >= 1 for sparsity in stages]
         stage = tf.minimum(tf.cast(self.iterations_now(), tf.int32) // self.rampup_steps, len(stages) - 1)
-        send_whole = functools.partial(self._send_whole, distribution, runner, variables, rate)
-        send_some = functools.partial(self._send_some, distribution, runner, variables, rate, 1.0 - tf.gather(stages, stage))
-        if len(set(whole)) == 1:
-            (send_whole if whole[0] else send_some)()
+        send_dense = functools.partial(self._send_dense, distribution, variables, rate)
+        send_sparse = functools.partial(self._send_sparse, distribution, variables, rate, 1.0 - tf.gather(stages, stage))
+        if len(set(is_dense)) == 1:
+            (send_dense if is_dense[0] else send_sparse)()
         else:
-            tf.cond(tf.gather(whole, stage), send_whole, send_some)
+            tf.cond(tf.gather(is_dense, stage), send_dense, send_sparse)
 
-    def _send_whole(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any) -> None:
+    def _send_dense(self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor) -> None:
         residuals = [first_copy(self.slot("residual", variable)) for variable in variables]
-        totals = runner.exchange_dense([residual.read_value() for residual in residuals])
+        totals = runner_of(distribution).exchange_dense([residual.read_value() for residual in residuals])
         for total, residual, variable in zip(totals, residuals, variables, strict=True):
             residual.assign(tf.zeros_like(residual))
-            self._move(distribution, variable, total, rate, with_momentum=not self.momentum_correction)
+            self._update_dense(distribution, variable, total, rate, with_momentum=not self.momentum_correction)
 
-    def _send_some(self, distribution: Any, runner: StepRunner, variables: list[Any], rate: Any, density: Any) -> None:
+    def _send_sparse(
+        self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor, density: tf.Tensor
+    ) -> None:
         offset = tf.cast(self.iterations_now(), tf.int32)
-        chosen = [self._choose(variable, density, offset) for variable in variables]
+        selected = [self._take_largest(variable, density, offset) for variable in variables]
         lengths = [unwrap(variable).shape.num_elements() for variable in variables]
-        received = split(runner.exchange_sparse(join(chosen, lengths)), _WIRE[self.values], lengths)
+        received = split(runner_of(distribution).exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
         for (indices, values), variable in zip(received, variables, strict=True):
             if self.momentum_correction:
-                self._move_some(distribution, variable, indices, tf.cast(rate, values.dtype) * values)
+                self._update_sparse(distribution, variable, indices, tf.cast(rate, values.dtype) * values)
             else:
                 total = tf.scatter_nd(indices[:, None], values, [unwrap(variable).shape.num_elements()])
-                self._move(distribution, variable, total, rate, with_momentum=True)
+                self._update_dense(distribution, variable, total, rate, with_momentum=True)
 
-    def _choose(self, variable: Any, density: Any, offset: Any) -> tuple[Any, Any]:
-        """Takes what is sent of a variable out of what is kept."""
+    def _take_largest(self, variable: tf.Variable, density: tf.Tensor, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        """Removes the elements to send from a variable's residual, and returns their indices and values."""
         residual = first_copy(self.slot("residual", variable))
         indices = select(residual.read_value(), density, self.sparsity, offset)
-        kept = tf.gather(residual, indices)
-        values = to_wire(kept, _WIRE[self.values])
-        left = kept - tf.cast(values, kept.dtype)
-        # Of what is not finite nothing is left.
-        residual.scatter_update(tf.IndexedSlices(tf.where(tf.math.is_finite(left), left, 0.0), indices))
+        exact = tf.gather(residual, indices)
+        values = to_wire(exact, _WIRE[self.values])
+        error = exact - tf.cast(values, exact.dtype)
+        # Values that are not finite leave no residual.
+        residual.scatter_update(tf.IndexedSlices(tf.where(tf.math.is_finite(error), error, 0.0), indices))
         if self.momentum_correction and self.momentum_masking:
             velocity = first_copy(self.slot("velocity", variable))
-            velocity.scatter_update(tf.IndexedSlices(tf.zeros_like(kept), indices))
+            velocity.scatter_update(tf.IndexedSlices(tf.zeros_like(exact), indices))
         return indices, values
 
-    def _move(self, distribution: Any, variable: Any, total: Any, rate: Any, *, with_momentum: bool) -> None:
+    def _update_dense(
+        self, distribution: tf.distribute.Strategy, variable: tf.Variable, total: tf.Tensor, rate: tf.Tensor, *, with_momentum: bool
+    ) -> None:
         velocity = self.slot("velocity", variable)
 
-        def move(weights: Any, velocity: Any, total: Any) -> None:
+        def update(weights: tf.Variable, velocity: tf.Variable, total: tf.Tensor) -> None:
             total = tf.reshape(total, weights.shape)
             if with_momentum:
                 accumulated = tf.reshape(velocity, weights.shape) * self.momentum + total
@@ -237,33 +249,32 @@ class DGC(LocalOptimizer):
                 total = total + self.momentum * accumulated if self.nesterov else accumulated
             weights.assign_sub(tf.cast(rate, weights.dtype) * tf.cast(total, weights.dtype))
 
-        distribution.extended.update(unwrap(variable), move, args=(velocity, total), group=False)
+        distribution.extended.update(unwrap(variable), update, args=(velocity, total), group=False)
 
-    def _move_some(self, distribution: Any, variable: Any, indices: Any, change: Any) -> None:
-        def move(weights: Any, indices: Any, change: Any) -> None:
-            places = tf.transpose(tf.unravel_index(indices, weights.shape))
-            weights.scatter_nd_sub(places, tf.cast(change, weights.dtype))
+    def _update_sparse(
+        self, distribution: tf.distribute.Strategy, variable: tf.Variable, indices: tf.Tensor, change: tf.Tensor
+    ) -> None:
+        def update(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
+            coordinates = tf.transpose(tf.unravel_index(indices, weights.shape))
+            weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
 
-        distribution.extended.update(unwrap(variable), move, args=(indices, change), group=False)
+        distribution.extended.update(unwrap(variable), update, args=(indices, change), group=False)
 
 
 def _check_ramp(sparsity: float, rampup: Sequence[float], rampup_steps: int) -> None:
-    """Refuses a sparsity outside [0, 1), and a ramp that does not rise to it."""
     for name, value in [("sparsity", sparsity), *((f"rampup[{i}]", value) for i, value in enumerate(rampup))]:
-        if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1:
-            raise ValueError(f"`{name}` is the part that is not sent, a number in [0, 1). Received: {name}={value!r}.")
-    values = [*rampup, sparsity]
-    if any(later <= earlier for earlier, later in itertools.pairwise(values)):
-        raise ValueError(f"`rampup` must rise, and stay below `sparsity`. Received: rampup={rampup}, sparsity={sparsity}.")
-    check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "a whole number of steps, 1 or more")
+        check_number(name, value, lambda s: 0 <= s < 1, "the fraction that is not sent, a number in [0, 1)")
+    if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
+        raise InvalidArgumentError("`rampup` must increase and stay below `sparsity`.", rampup=rampup, sparsity=sparsity)
+    check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer of steps, 1 or more")
 
 
-def _check_clipping(clipnorm: float | None, global_clipnorm: float | None, clipvalue: float | None) -> None:
+def _check_clipping(clipnorm: float | None, global_clipnorm: float | None, clipvalue: object) -> None:
     if clipvalue is not None:
-        raise ValueError(f"DGC clips by norm: use `clipnorm` or `global_clipnorm`. Received: clipvalue={clipvalue}.")
+        raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
     if clipnorm is not None and global_clipnorm is not None:
-        raise ValueError(
-            f"Give `clipnorm` or `global_clipnorm`, not both. Received: clipnorm={clipnorm}, global_clipnorm={global_clipnorm}."
+        raise InvalidArgumentError(
+            "Give `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
         )
     for name, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
         if norm is not None:

@@ -1,6 +1,6 @@
-"""Clipping that sees the whole gradient."""
+"""Gradient clipping after the all-reduce."""
 
-from typing import Any
+from __future__ import annotations
 
 import tensorflow as tf
 
@@ -8,12 +8,14 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_reduced
 from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, clips, scales_loss, wants_local
 from tfdist.arguments import check_number
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.wrapper import Wrapper
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class GlobalClip(Wrapper):
-    """Clips the sum over all replicas, and leaves the rest to another optimizer.
+    """Clips gradients by norm after the all-reduce, and passes them to another optimizer.
 
     ```
     G = sum over replicas of g
@@ -21,18 +23,18 @@ class GlobalClip(Wrapper):
     global_clipnorm c:    all                *=  min(1, c / |all G together|)
     ```
 
-    Keras 3 clips the gradient of each replica before the sum, which is another step than that of one device: of +10 and -9 with the
-    norm 1 it makes +1 and -1, and their sum is 0, not 1.
+    Keras 3 clips each replica's gradient before the all-reduce, which differs from training on one device: with a norm of 1, +10
+    and -9 become +1 and -1, whose sum is 0 instead of 1.
 
     Args:
-        optimizer: Any Keras optimizer that does not clip itself.
-        clipnorm: The largest norm of one variable's gradient, above 0.
-        global_clipnorm: The largest norm of all of them together, above 0. One of the two must be given.
+        optimizer: Any Keras optimizer that does no clipping of its own.
+        clipnorm: The maximum norm of each variable's gradient, above 0.
+        global_clipnorm: The maximum norm of all gradients together, above 0. Give exactly one of the two.
         name: The optimizer's name. Defaults to `"GlobalClip"`.
 
     Raises:
-        ValueError: If not exactly one norm is given, it is not above 0, or the optimizer clips, accumulates, sends less than the
-            whole gradient, or scales the loss.
+        ValueError: Unless exactly one positive norm is given; or if the optimizer clips, accumulates, sparsifies or scales the
+            loss.
 
     Example:
         >>> w = tf.Variable([0.0, 0.0])
@@ -46,40 +48,40 @@ class GlobalClip(Wrapper):
     """
 
     def __init__(
-        self, optimizer: Any, *, clipnorm: float | None = None, global_clipnorm: float | None = None, name: str = "GlobalClip"
+        self,
+        optimizer: keras.optimizers.Optimizer,
+        *,
+        clipnorm: float | None = None,
+        global_clipnorm: float | None = None,
+        name: str = "GlobalClip",
     ) -> None:
         if (clipnorm is None) == (global_clipnorm is None):
-            raise ValueError(
-                "Give `clipnorm` or `global_clipnorm`, and only one of them. Received: "
-                f"clipnorm={clipnorm}, global_clipnorm={global_clipnorm}."
+            raise InvalidArgumentError(
+                "Give exactly one of `clipnorm` and `global_clipnorm`.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
             )
         argument, norm = ("clipnorm", clipnorm) if global_clipnorm is None else ("global_clipnorm", global_clipnorm)
         check_number(argument, norm, lambda n: n > 0, "a number above 0")
-        _check_inner(optimizer)
+        reasons = {
+            "it clips already": clips(optimizer),
+            "put accumulation outside, as in GradientAccumulation(GlobalClip(optimizer, ...), steps)": accumulates(optimizer),
+            "it reduces gradients itself, and has a `clipnorm` of its own": wants_local(optimizer),
+            "put loss scaling outside, as in LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(optimizer),
+        }
+        check_optimizer(optimizer, "GlobalClip", reasons)
         super().__init__(optimizer, name)
         self._norms = (clipnorm, global_clipnorm)
         self.needs_all_gradients = global_clipnorm is not None
 
-    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
+    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
         apply_reduced(self.inner_optimizer, clip(sums, *self._norms), variables)
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms
         return {**super().get_config(), "clipnorm": clipnorm, "global_clipnorm": global_clipnorm}
 
 
-def clip(gradients: list[Any], clipnorm: float | None, global_clipnorm: float | None) -> list[Any]:
-    """Clips each gradient, or all together, or none."""
+def clip(gradients: list[Gradient], clipnorm: float | None, global_clipnorm: float | None) -> list[Gradient]:
+    """Clips each gradient by its own norm, or all by their global norm; does nothing if both are None."""
     if clipnorm is not None:
         return [tf.clip_by_norm(gradient, clipnorm) for gradient in gradients]
     return gradients if global_clipnorm is None else tf.clip_by_global_norm(gradients, global_clipnorm)[0]
-
-
-def _check_inner(optimizer: Any) -> None:
-    reasons = {
-        "it clips already": clips(optimizer),
-        "accumulation goes around: GradientAccumulation(GlobalClip(optimizer, ...), steps)": accumulates(optimizer),
-        "it sums itself, and has a `clipnorm` of its own": wants_local(optimizer),
-        "loss scaling goes around: LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(optimizer),
-    }
-    check_optimizer(optimizer, "GlobalClip", reasons)

@@ -1,6 +1,6 @@
-"""Several batches for one step."""
+"""Gradient accumulation."""
 
-from typing import Any
+from __future__ import annotations
 
 import tensorflow as tf
 
@@ -8,36 +8,39 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_local
 from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, scales_loss
 from tfdist._compat.variables import read_number
+from tfdist.arguments import check_number
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.keras_3 import accumulate
 from tfdist.integration.optimizers.wrapper import Wrapper
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class GradientAccumulation(Wrapper):
-    """Adds up the gradients of several batches, and lets another optimizer take one step with their mean.
+    """Accumulates the gradients of several batches, and has another optimizer apply their mean.
 
     ```
-    each batch:            a = a + g           in each replica, nothing is sent
-    each n-th batch:       step with a / n     summed over the replicas by the other optimizer
+    each batch:            a = a + g           on each replica, without communication
+    each n-th batch:       step with a / n     all-reduced by the inner optimizer
                            a = 0
     ```
 
-    Batches that are left over at the end of an epoch count for the next one; a short batch counts as one. What is not finite stays
-    no longer than its n batches: around a `LossScaleOptimizer` it is not added at all. A checkpoint between two steps holds what
-    the rank that writes it has added on its first device.
+    Batches left over at the end of an epoch count towards the next one; a partial batch counts as one. NaN or infinity stays for at
+    most its n batches, and inside a `LossScaleOptimizer` it is not added at all. A checkpoint between two updates holds the
+    gradients accumulated on the first device of the rank that writes it.
 
     Args:
-        optimizer: Any Keras optimizer. It counts steps, not batches, and so does its learning rate's schedule.
-        steps: n, the batches of a step, 1 or more.
+        optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not batches.
+        steps: n, the number of batches per update, 1 or more.
         name: The optimizer's name. Defaults to `"GradientAccumulation"`.
 
     Attributes:
-        steps: A variable: `optimizer.steps.assign(8)` between two epochs makes the global batch larger, without a new trace;
-            `tfdist.callbacks.BatchSizeRamp` does so.
-        first_steps: What `steps` was at the start.
+        steps: A variable: `optimizer.steps.assign(8)` between two epochs raises the global batch size without retracing, as
+            `tfdist.callbacks.BatchSizeRamp` does.
+        first_steps: The initial value of `steps`.
 
     Raises:
-        ValueError: If `steps` is no whole number above 0, or the optimizer accumulates already, or scales the loss.
+        ValueError: If `steps` is not a positive integer, or the optimizer already accumulates or scales the loss.
 
     Example:
         >>> w = tf.Variable(0.0)
@@ -51,24 +54,22 @@ class GradientAccumulation(Wrapper):
     wants_local = True
     accumulates = True
 
-    def __init__(self, optimizer: Any, steps: int, name: str = "GradientAccumulation") -> None:
-        if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
-            raise ValueError(f"`steps` must be a whole number of batches, 1 or more. Received: steps={steps!r}.")
-        check_optimizer(optimizer, "GradientAccumulation")
-        if accumulates(optimizer) or scales_loss(optimizer):
-            raise ValueError(
-                "`GradientAccumulation` cannot go around an optimizer that accumulates, or that scales the loss: write "
-                f"LossScaleOptimizer(GradientAccumulation(optimizer, steps)). Received: {type(optimizer).__name__}."
-            )
+    def __init__(self, optimizer: keras.optimizers.Optimizer, steps: int, name: str = "GradientAccumulation") -> None:
+        check_number("steps", steps, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
+        reasons = {
+            "it accumulates already": accumulates(optimizer),
+            "put loss scaling outside, as in LossScaleOptimizer(GradientAccumulation(optimizer, steps))": scales_loss(optimizer),
+        }
+        check_optimizer(optimizer, "GradientAccumulation", reasons)
         super().__init__(optimizer, name)
         self.first_steps = steps
         self.steps = self.add_number(steps, "steps")
         self._batch = self.add_number(0, "batch")
 
-    def create_variables(self, variables: list[Any]) -> None:
+    def create_variables(self, variables: list[tf.Variable]) -> None:
         self.add_slots(variables, "accumulated")
 
-    def apply_local(self, gradients: list[Any], variables: list[Any]) -> None:
+    def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         accumulate(
             gradients,
             [self.slot("accumulated", variable) for variable in variables],
@@ -76,18 +77,20 @@ class GradientAccumulation(Wrapper):
             lambda means: apply_local(self.inner_optimizer, means, variables),
         )
 
-    def _next_batch(self) -> tuple[Any, Any]:
+    def _next_batch(self) -> tuple[tf.Tensor, tf.Tensor]:
         batch = tf.identity(self._batch) + 1
         is_last = batch >= tf.identity(self.steps)
         self._batch.assign(tf.where(is_last, tf.zeros_like(batch), batch))
         return is_last, batch
 
     def batches_of_update(self) -> tuple[int, int]:
-        """How many batches' gradients wait for a step, and how many a step takes."""
+        """The number of batches accumulated so far, and the number per update."""
         return int(read_number(self._batch)), int(read_number(self.steps))
 
-    def apply_reduced(self, sums: list[Any], variables: list[Any]) -> None:
-        raise ValueError("Gradients are accumulated in each replica, before they are summed.")
+    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
+        raise UnsupportedError(
+            "`GradientAccumulation` needs the gradients of each replica, before the all-reduce: make it the outer wrapper."
+        )
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {**super().get_config(), "steps": self.first_steps}

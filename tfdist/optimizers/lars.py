@@ -1,24 +1,27 @@
-"""LARS: a learning rate for each layer."""
+"""LARS: layer-wise adaptive rate scaling."""
+
+from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, variable_path
 from tfdist.arguments import check_number
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.optimizers.optimizer import Optimizer
 
-# Biases, and the scale and centre of normalisation: few numbers, whose norms say nothing about a layer.
-_NO_LAYERS = (r"(^|/|_)(bias|gamma|beta|scale)$",)
+# Biases and normalization parameters: small variables whose norms say nothing about a layer.
+_DEFAULT_EXCLUDED = (r"(^|/|_)(bias|gamma|beta|scale)$",)
 _SETTINGS = ("momentum", "trust_coefficient", "epsilon", "nesterov")
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class LARS(Optimizer):
-    """Momentum SGD whose steps are in proportion to the weights they change, layer by layer.
+    """Layer-wise adaptive rate scaling: momentum SGD whose update of each layer is proportional to the norm of its weights.
 
     ```
     lambda = eta * |w| / (|g| + beta * |w| + epsilon)         1 where |w| or |g| is 0
@@ -28,27 +31,26 @@ class LARS(Optimizer):
     eta: trust_coefficient    beta: weight_decay    m: momentum    gamma: learning_rate
     ```
 
-    Biases and normalisation's parameters have lambda = 1 and beta = 0 unless you say otherwise. Use it with warm-up, for batches
-    so large that SGD with a scaled rate diverges.
+    By default, biases and normalization parameters have lambda = 1 and beta = 0. Use it with warm-up, for batches so large that SGD
+    with a scaled learning rate diverges.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
         momentum: m, in [0, 1). Defaults to 0.9.
-        weight_decay: beta, 0 or more. Unlike that of other Keras optimizers it is part of the gradient, as in the paper. Defaults
-            to 1e-4.
+        weight_decay: beta, 0 or more. As in the paper, and unlike in Keras, it is added to the gradient. Defaults to 1e-4.
         trust_coefficient: eta, above 0; None for lambda = 1 everywhere, which is momentum SGD. Defaults to 0.001.
         epsilon: 0 or more. Defaults to 1e-9.
-        nesterov: Whether the step looks ahead. Defaults to `False`.
-        exclude_from_layer_adaptation: Regular expressions, searched for in a variable's path; what matches has lambda = 1 and
-            beta = 0. Defaults to `None`: biases, gammas, betas and scales.
-        weight_decay_multipliers: beta of what matches a regular expression is multiplied by a number; the first match counts, also
-            for what is excluded. Defaults to `None`.
+        nesterov: Whether to use Nesterov momentum. Defaults to `False`.
+        exclude_from_layer_adaptation: Regular expressions; a variable whose path contains a match has lambda = 1 and beta = 0.
+            Defaults to `None`: biases, gammas, betas and scales.
+        weight_decay_multipliers: Maps regular expressions to factors of beta. The first match applies, even to an excluded
+            variable. Defaults to `None`.
         name: The optimizer's name. Defaults to `"LARS"`.
-        **kwargs: What every Keras optimizer takes: `clipnorm`, `clipvalue`, `global_clipnorm`, `use_ema`, `ema_momentum`,
+        **kwargs: Arguments of every Keras optimizer: `clipnorm`, `clipvalue`, `global_clipnorm`, `use_ema`, `ema_momentum`,
             `ema_overwrite_frequency`; with Keras 3 also `loss_scale_factor` and `gradient_accumulation_steps`.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        InvalidArgumentError: If an argument is out of range.
 
     Example:
         >>> w = tf.Variable([3.0, 4.0])
@@ -58,14 +60,14 @@ class LARS(Optimizer):
         [3.0, 3.5]
 
     Reference:
-        You, Gitman and Ginsburg 2017, arXiv 1708.03888, equations 5 and 6. There the momentum is of `gamma * lambda * g` too, so a
-        change of the rate is felt at once in the gradient's part and slowly in the velocity. The norms are those of the sum over
-        replicas, in float32. Slices of embeddings have lambda = 1 and beta = 0: their norm is not that of the layer.
+        You, Gitman and Ginsburg 2017, arXiv 1708.03888, equations 5 and 6. As there, momentum accumulates `gamma * lambda * g`, so
+        a new learning rate affects the gradient term at once and the velocity gradually. Norms are computed after the all-reduce,
+        in float32. Sparse gradients of embeddings have lambda = 1 and beta = 0, since their norm is not that of the layer.
     """
 
     def __init__(
         self,
-        learning_rate: Any = 0.1,
+        learning_rate: float | keras.optimizers.schedules.LearningRateSchedule = 0.1,
         momentum: float = 0.9,
         weight_decay: float = 1e-4,
         trust_coefficient: float | None = 0.001,
@@ -74,7 +76,7 @@ class LARS(Optimizer):
         exclude_from_layer_adaptation: Sequence[str] | None = None,
         weight_decay_multipliers: Mapping[str, float] | None = None,
         name: str = "LARS",
-        **kwargs: Any,
+        **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
         check_number("weight_decay", weight_decay, lambda d: d >= 0, "a number of 0 or more")
@@ -95,31 +97,33 @@ class LARS(Optimizer):
         self._decay = 0.0 if self.decays_apart else float(weight_decay)
         self._rules: list[tuple[bool, float]] = []
 
-    def create_slots(self, variables: Sequence[Any]) -> None:
+    def create_slots(self, variables: Sequence[tf.Variable]) -> None:
         self.add_slots(variables, "velocity")
         self._rules = [self._rule(variable_path(variable)) for variable in variables]
 
-    def exclude_from_weight_decay(self, var_list: Any = None, var_names: Any = None) -> None:
-        raise ValueError(
-            "The decay of LARS is a part of its gradient, and goes by patterns: LARS(weight_decay_multipliers={'embedding': 0.0}). "
-            f"Received: exclude_from_weight_decay(var_names={var_names})."
+    def exclude_from_weight_decay(
+        self, var_list: Sequence[tf.Variable] | None = None, var_names: Sequence[str] | None = None
+    ) -> None:
+        raise UnsupportedError(
+            "LARS adds weight decay to the gradient: exclude variables by `weight_decay_multipliers={'embedding': 0.0}`.",
+            var_names=var_names,
         )
 
-    def smoothed_update(self, variable: Any) -> Any:
-        """The update that is likely to come next, by which `PipelineModel` predicts weights."""
+    def smoothed_update(self, variable: tf.Variable) -> tf.Tensor:
+        """The expected next update, from which `PipelineModel` predicts weights."""
         return first_copy(self.slot("velocity", variable)).read_value()
 
-    def velocities(self) -> list[Any]:
-        """The velocity of each variable; it has the rates of past steps in it, which callbacks correct."""
+    def velocities(self) -> list[tf.Variable]:
+        """The velocity of each variable. It contains past learning rates, so callbacks apply momentum correction to it."""
         return self.slots("velocity")
 
-    def update(self, gradient: Any, variable: tf.Variable, learning_rate: Any) -> None:
+    def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         if isinstance(gradient, tf.IndexedSlices):
             self._update_slices(gradient, variable, learning_rate)
             return
         adapted, decay = self._rules[self.index_of(variable)]
         if adapted:
-            learning_rate = learning_rate * tf.cast(self._trust(gradient, variable, decay), variable.dtype)
+            learning_rate = learning_rate * tf.cast(self._trust_ratio(gradient, variable, decay), variable.dtype)
         if decay:
             gradient = gradient + tf.cast(decay, variable.dtype) * variable
         # One pass over the data. It rounds as Keras's SGD does, which has a pass for each operation.
@@ -132,7 +136,7 @@ class LARS(Optimizer):
             use_nesterov=self.nesterov,
         )
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         excluded = self.exclude_from_layer_adaptation
         return {
             **super().get_config(),
@@ -143,13 +147,13 @@ class LARS(Optimizer):
         }
 
     def _rule(self, path: str) -> tuple[bool, float]:
-        """Whether a variable has a trust ratio, and its decay."""
-        patterns = _NO_LAYERS if self.exclude_from_layer_adaptation is None else self.exclude_from_layer_adaptation
+        """Whether a variable has a trust ratio, and its weight decay."""
+        patterns = _DEFAULT_EXCLUDED if self.exclude_from_layer_adaptation is None else self.exclude_from_layer_adaptation
         excluded = any(re.search(pattern, path) for pattern in patterns)
         multipliers = (number for pattern, number in self.weight_decay_multipliers.items() if re.search(pattern, path))
         return self.trust_coefficient is not None and not excluded, self._decay * next(multipliers, 0.0 if excluded else 1.0)
 
-    def _update_slices(self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: Any) -> None:
+    def _update_slices(self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         velocity, momentum = self.slot("velocity", variable), tf.cast(self.momentum, variable.dtype)
         step = tf.IndexedSlices(-gradient.values * learning_rate, gradient.indices)
         velocity.assign(velocity * momentum)
@@ -160,23 +164,22 @@ class LARS(Optimizer):
         else:
             variable.assign_add(velocity)
 
-    def _trust(self, gradient: Any, variable: Any, decay: float) -> Any:
+    def _trust_ratio(self, gradient: tf.Tensor, variable: tf.Variable, decay: float) -> tf.Tensor:
         w_norm, g_norm = _norm(variable), _norm(gradient)
         trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)
         return tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0)
 
 
-def _norm(x: Any) -> Any:
+def _norm(x: tf.Tensor) -> tf.Tensor:
     # One pass over the data, where tf.norm has three.
     return tf.sqrt(2.0 * tf.nn.l2_loss(tf.cast(x, tf.float32)))
 
 
 def _check_patterns(name: str, patterns: Iterable[str] | None) -> None:
-    """Refuses what is no list of regular expressions."""
     if isinstance(patterns, str):
-        raise ValueError(f"`{name}` must be a list of regular expressions, not one string. Received: {name}={patterns!r}.")
+        raise InvalidArgumentError(f"`{name}` must be a list of regular expressions, not one string.", **{name: patterns})
     for pattern in patterns or ():
         try:
             re.compile(pattern)
         except (re.error, TypeError) as error:
-            raise ValueError(f"`{name}` must hold regular expressions ({error}). Received: {pattern!r}.") from error
+            raise InvalidArgumentError(f"`{name}` must contain regular expressions ({error}).", pattern=pattern) from error

@@ -1,7 +1,8 @@
-"""RMSprop that becomes momentum SGD."""
+"""RMSprop warm-up with a transition to momentum SGD."""
+
+from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -10,12 +11,13 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.added_slots import with_added_slots
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
+from tfdist.comm.tensors import Gradient
 from tfdist.integration.optimizers.optimizer import Optimizer
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class RMSpropToSGD(Optimizer):
-    """A sum of RMSprop, which starts well with large batches, and momentum SGD, which ends well.
+    """A transition from RMSprop, which is stable early in large-batch training, to momentum SGD, which converges better.
 
     ```
     m = mu_2 * m + (1 - mu_2) * g^2
@@ -29,19 +31,19 @@ class RMSpropToSGD(Optimizer):
     `tfdist.callbacks.OptimizerHandover` raises `a` from 0 to 1 during training. With `a = 1` it is momentum SGD.
 
     Args:
-        learning_rate: eta, that of SGD; a float, or a `LearningRateSchedule`.
+        learning_rate: eta, the learning rate of SGD; a float, or a `LearningRateSchedule`.
         momentum: mu_1, in [0, 1). Defaults to 0.9.
-        rmsprop_rate: eta_RMS, the rate of RMSprop, above 0; it does not follow the learning rate. Defaults to 3e-4.
+        rmsprop_rate: eta_RMS, the learning rate of RMSprop, above 0; independent of `learning_rate`. Defaults to 3e-4.
         rho: mu_2, in [0, 1). Defaults to 0.99.
         epsilon: Above 0. Defaults to 1e-8.
         name: The optimizer's name. Defaults to `"RMSpropToSGD"`.
-        **kwargs: What every Keras optimizer takes.
+        **kwargs: Arguments of every Keras optimizer.
 
     Attributes:
-        sgd_share: a, a variable; 0 at the start.
+        sgd_share: a, a variable; initially 0.
 
     Raises:
-        ValueError: If an argument is outside its range.
+        InvalidArgumentError: If an argument is out of range.
 
     Example:
         >>> w = tf.Variable([1.0])
@@ -52,9 +54,9 @@ class RMSpropToSGD(Optimizer):
         [0.5]
 
     Reference:
-        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1, equations 1 to 3, and its defaults. There D and R are one,
-        D + R / eta, which is the same while eta stays; where eta rises, as at a restart of `CosineAnnealing`, what RMSprop has left
-        in it would rise with it. Slices of embeddings are made dense: m falls in each step, whether a row is used or not.
+        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1, equations 1 to 3, and its defaults. The paper has one
+        velocity, D + R / eta. That is equivalent for a constant eta, but would amplify RMSprop's part when eta rises, as at a
+        restart of `CosineAnnealing`. Sparse gradients are made dense: m decays in every step, even for unused embeddings.
     """
 
     # 0.1.0 saved D + R / eta as the velocity. With that as D, and R = 0, the next steps are the same.
@@ -62,13 +64,13 @@ class RMSpropToSGD(Optimizer):
 
     def __init__(
         self,
-        learning_rate: Any = 0.1,
+        learning_rate: float | keras.optimizers.schedules.LearningRateSchedule = 0.1,
         momentum: float = 0.9,
         rmsprop_rate: float = 3e-4,
         rho: float = 0.99,
         epsilon: float = 1e-8,
         name: str = "RMSpropToSGD",
-        **kwargs: Any,
+        **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
         check_number("rmsprop_rate", rmsprop_rate, lambda r: r > 0, "a number above 0")
@@ -78,12 +80,12 @@ class RMSpropToSGD(Optimizer):
         self.momentum, self.rmsprop_rate, self.rho, self.epsilon = momentum, rmsprop_rate, rho, epsilon
         self.sgd_share = self.add_number(0.0, "sgd_share")
 
-    def create_slots(self, variables: Sequence[Any]) -> None:
+    def create_slots(self, variables: Sequence[tf.Variable]) -> None:
         self.add_slots(variables, "mean_square")
         self.add_slots(variables, "velocity")
         self.add_slots(variables, "rmsprop_velocity")
 
-    def update(self, gradient: Any, variable: tf.Variable, learning_rate: Any) -> None:
+    def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         gradient, dtype = tf.convert_to_tensor(gradient), variable.dtype
         mean_square, *velocities = (self.slot(name, variable) for name in ("mean_square", "velocity", "rmsprop_velocity"))
         mean_square.assign(self.rho * mean_square + (1 - self.rho) * tf.square(gradient))
@@ -97,5 +99,5 @@ class RMSpropToSGD(Optimizer):
     def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
         super().load_own_variables(with_added_slots(self, store))
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {**super().get_config(), **{name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")}}

@@ -1,26 +1,27 @@
-"""Which elements of an array are sent, and how they travel."""
+"""Top-k selection by a sampled threshold, and the wire format of the selected elements."""
 
 import math
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
-_SENT_OF_SAMPLE = 40
+from tfdist.errors import UnsupportedError
+
+_MIN_SELECTED_IN_SAMPLE = 40
 _TOLERANCE = 1.3
-_STEP_BETWEEN_SAMPLES = 7919  # a prime, so that all places have their turn
+_STEP_BETWEEN_SAMPLES = 7919  # a prime, so that every position is sampled in turn
 
 
-def select(residual: Any, density: Any, sparsity: float, offset: Any) -> Any:
-    """The indices of the elements whose magnitude is among the largest.
+def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tf.Tensor:
+    """Approximate top-k: the indices of the elements of largest magnitude.
 
     ```
-    threshold = that which a part `density` of a sample reaches
+    threshold = the magnitude that a fraction `density` of a sample reaches
     indices   = where |x| reaches the threshold; if these are more than 1.3 * density * n, the density * n largest of them
     ```
 
-    Zeros are never chosen; what is not a number always is, as far as there is room. `sparsity` is one minus the least density that
-    will ever be wanted; `offset` changes from step to step, and with it the sample.
+    Zeros are never selected; NaN always is, up to the limit. `sparsity` is one minus the lowest density that will be requested;
+    `offset` changes in every step, and moves the sample.
 
     Example:
         >>> select(tf.constant([0.0, -3.0, 1.0, 2.0]), tf.constant(0.5), 0.5, tf.constant(0)).numpy().tolist()
@@ -33,7 +34,7 @@ def select(residual: Any, density: Any, sparsity: float, offset: Any) -> Any:
     indices = tf.cast(tf.where(tf.logical_not(magnitude < threshold))[:, 0], tf.int32)
     wanted = tf.cast(tf.math.ceil(density * length), tf.int32)
 
-    def largest() -> Any:
+    def largest() -> tf.Tensor:
         order = tf.math.top_k(tf.gather(magnitude, indices), wanted, sorted=False).indices
         return tf.gather(indices, order)
 
@@ -41,8 +42,8 @@ def select(residual: Any, density: Any, sparsity: float, offset: Any) -> Any:
     return tf.cond(too_many, largest, lambda: indices)
 
 
-def to_wire(values: Any, dtype: tf.DType) -> Any:
-    """Casts; what is too large for the dtype becomes its largest number, but an infinity stays one.
+def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
+    """Casts to the wire dtype; finite values saturate at its largest number, and infinities stay infinite.
 
     Example:
         >>> to_wire(tf.constant([1.0, 1e5, float("inf")]), tf.float16).numpy().tolist()
@@ -53,16 +54,16 @@ def to_wire(values: Any, dtype: tf.DType) -> Any:
     return tf.cast(tf.where(tf.math.is_finite(values), tf.clip_by_value(values, dtype.min, dtype.max), values), dtype)
 
 
-def join(chosen: list[tuple[Any, Any]], lengths: list[int]) -> Any:
-    """Puts int32 indices and values of several arrays into one message: a row of bytes for each element, the value's first."""
+def join(selected: list[tuple[tf.Tensor, tf.Tensor]], lengths: list[int]) -> tf.Tensor:
+    """Packs the int32 indices and the values of several arrays into one message: a row of bytes per element, value first."""
     starts = _starts(lengths)
-    values = tf.concat([values for _, values in chosen], 0)
-    indices = tf.concat([indices + start for (indices, _), start in zip(chosen, starts, strict=False)], 0)
+    values = tf.concat([values for _, values in selected], 0)
+    indices = tf.concat([indices + start for (indices, _), start in zip(selected, starts, strict=False)], 0)
     return tf.concat([tf.bitcast(values, tf.uint8), tf.bitcast(indices, tf.uint8)], 1)
 
 
-def split(message: Any, dtype: tf.DType, lengths: list[int]) -> list[tuple[Any, Any]]:
-    """What `join` put into a message, or into several that follow one another: for each array, indices and float32 values."""
+def split(message: tf.Tensor, dtype: tf.DType, lengths: list[int]) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    """Unpacks one or several concatenated messages of `join` into the indices and float32 values of each array."""
     values = tf.cast(tf.bitcast(message[:, : dtype.size], dtype), tf.float32)
     indices = tf.bitcast(message[:, dtype.size :], tf.int32)
     starts = _starts(lengths)
@@ -74,15 +75,15 @@ def split(message: Any, dtype: tf.DType, lengths: list[int]) -> list[tuple[Any, 
 def _starts(lengths: list[int]) -> np.ndarray:
     starts = np.cumsum([0, *lengths], dtype=np.int64)
     if starts[-1] > np.iinfo(np.int32).max:
-        raise ValueError(f"Indices are int32, so at most 2^31 elements can be sent sparsely. Received: {starts[-1]} elements.")
+        raise UnsupportedError("Indices are int32, so at most 2^31 elements can be sent sparsely.", elements=int(starts[-1]))
     return starts[:-1].astype(np.int32)
 
 
-def _threshold(magnitude: Any, density: Any, sparsity: float, offset: Any) -> Any:
+def _threshold(magnitude: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tf.Tensor:
     length = int(magnitude.shape[0])
     count, stride = sample_of(length, sparsity)
     reach = stride * (count - 1) + 1
-    # From step to step the sample begins elsewhere, also where it is a window that does not span the array.
+    # The sample starts elsewhere in each step, even if it is a window that does not span the array.
     start = offset * _STEP_BETWEEN_SAMPLES % (length - reach + 1)
     sample = magnitude[start : start + reach : stride]
     largest = tf.cast(tf.math.ceil(density * count), tf.int32)
@@ -90,16 +91,15 @@ def _threshold(magnitude: Any, density: Any, sparsity: float, offset: Any) -> An
 
 
 def sample_of(length: int, sparsity: float) -> tuple[int, int]:
-    """How many elements are looked at to find a threshold, and how far apart they are.
+    """The size and stride of the sample from which the threshold is estimated.
 
-    A hundredth of all, but so many that forty of them are to be sent: then what passes the threshold is what was asked for to about
-    a sixth.
+    It is 1% of the elements, but large enough that 40 of them are selected, which meets the target density to about a sixth.
 
     Example:
         >>> sample_of(10**6, 0.999), sample_of(10**6, 0.75), sample_of(1000, 0.999)
         ((40000, 25), (10000, 99), (1000, 1))
     """
-    count = min(length, max(math.ceil(length / 100), math.ceil(_SENT_OF_SAMPLE / (1 - sparsity))))
+    count = min(length, max(math.ceil(length / 100), math.ceil(_MIN_SELECTED_IN_SAMPLE / (1 - sparsity))))
     stride = max(1, length // count)
-    # An even stride meets the same channels again and again.
+    # An even stride would always hit the same channels.
     return count, max(1, stride - 1 + stride % 2)

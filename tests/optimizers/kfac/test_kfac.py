@@ -5,12 +5,14 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import twin
 from tests.training import assert_same_training, train, train_ours, train_plain
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation, KFAC
 
@@ -19,7 +21,7 @@ RATE, DAMPING, KL_CLIP = 0.5, 0.02, 0.05
 
 
 def product(y, s):
-    """A loss whose gradient with respect to `s` is `y`, for each row."""
+    """A loss whose gradient with respect to `s` is `y`, for each sample."""
     return tf.reduce_sum(y * s, axis=list(range(1, len(s.shape))))
 
 
@@ -79,7 +81,7 @@ def test_embeddings_are_those_of_the_twin():
     assert not found[6:].any()
 
 
-def test_factors_move_on_and_inverses_follow_them():
+def test_factors_are_averaged_and_inverses_follow_them():
     """Three steps; factors in each, inverses in the first and the third, with a damping of their own."""
     schedule = keras.optimizers.schedules.PiecewiseConstantDecay([1], [DAMPING, 4 * DAMPING])
     x, y = RNG.normal(size=(12, 3)).astype("float32"), RNG.normal(size=(12, 2)).astype("float32")
@@ -167,7 +169,7 @@ def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
     assert 0 < held.share < 1
 
 
-def test_a_loop_of_ones_own():
+def test_a_custom_training_loop():
     """As in a script for any optimizer; and one that takes the gradients elsewhere."""
     x, y = RNG.normal(size=(80, 5)).astype("float32"), RNG.integers(0, 3, 80)
     (model, _), optimizer = two_heads(), KFAC(0.05, **SETTINGS)
@@ -189,23 +191,24 @@ def test_a_loop_of_ones_own():
     for mine, theirs in zip(model.get_weights(), same.get_weights(), strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
     computed = tf.function(gradients)(x, y)
-    with pytest.raises(ValueError, match="in one function. Received: gradients without a call of dense"):
+    with refused(UnsupportedError, layer=...) as caught:
         optimizer.apply_gradients(zip(computed, model.trainable_variables, strict=True))
+    assert caught.value.received["layer"].startswith("dense")
 
 
 @pytest.mark.parametrize(
-    ("settings", "message"),
+    ("settings", "facts"),
     [
-        ({"damping": 0.0}, "`damping` must be a number above 0"),
-        ({"factor_update_steps": 0}, "`factor_update_steps` must be a whole number of 1 or more"),
-        ({"inverse_update_steps": 0}, "`inverse_update_steps` must be"),
-        ({"learning_rate": 0.1, "inner": "sgd"}, "give `inner` its own"),
-        ({"inner": lambda: keras.optimizers.SGD(clipnorm=1.0)}, "it clips, which `kl_clip` is for"),
-        ({"inner": KFAC}, "it is one already"),
+        ({"damping": 0.0}, {"damping": 0.0}),
+        ({"factor_update_steps": 0}, {"factor_update_steps": 0}),
+        ({"inverse_update_steps": 0}, {"inverse_update_steps": 0}),
+        ({"learning_rate": 0.1, "inner": "sgd"}, {"learning_rate": 0.1, "inner": "str"}),
+        ({"inner": lambda: keras.optimizers.SGD(clipnorm=1.0)}, {"optimizer": "SGD"}),
+        ({"inner": KFAC}, {"optimizer": "KFAC"}),
     ],
 )
-def test_arguments_that_are_refused(settings, message):
-    with pytest.raises(ValueError, match=message):
+def test_arguments_that_are_refused(settings, facts):
+    with refused(InvalidArgumentError, **facts):
         KFAC(**{name: value() if callable(value) else value for name, value in settings.items()})
 
 
@@ -264,19 +267,19 @@ def test_layers_that_are_frozen_later():
         assert changed == [not frozen, not frozen, True, True]
 
 
-def test_what_cannot_be_learned_is_refused():
+def test_unsupported_losses_nan_and_reuse_are_refused():
     x, y = RNG.normal(size=(16, 5)).astype("float32"), RNG.integers(0, 3, 16)
     model, other = two_heads()
     model.compile(KFAC(0.1), keras.losses.SparseCategoricalCrossentropy(from_logits=True, reduction="sum"))
-    with pytest.raises(ValueError, match="reduction='sum' of SparseCategoricalCrossentropy"):
+    with refused(UnsupportedError, reduction="sum", loss="SparseCategoricalCrossentropy"):
         model.fit(x, y, verbose=0)
     model.compile(KFAC(0.1, inverse_update_steps=1), entropy())
-    with pytest.raises(tf.errors.OpError, match="weights of layer dense"):
+    with pytest.raises(tf.errors.OpError, match=r"Received: layer='dense\w*'\."):
         model.fit(np.where(np.arange(16)[:, None] == 3, np.nan, x), y, batch_size=4, epochs=2, verbose=0)
     optimizer = KFAC(0.1)
     optimizer.build(model.trainable_variables)
     other.compile(optimizer, entropy())
-    with pytest.raises(ValueError, match="make a new one for each model"):
+    with refused(UnsupportedError, optimizer=..., variable=...):
         other.fit(x, y, verbose=0)
 
 

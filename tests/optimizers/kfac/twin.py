@@ -6,7 +6,7 @@ import numpy as np
 
 
 def changes(groups, rows, rate, damping, kl_clip):
-    """What one step takes from the weights of each group of channels, given `a` and `g` of all its places."""
+    """What one step takes from the weights of each group of channels, given `a` and `g` of all its locations."""
     gradients = [a.T @ g / rows for a, g in groups]
     found = [
         a @ gradient @ g
@@ -17,7 +17,7 @@ def changes(groups, rows, rate, damping, kl_clip):
 
 
 def factors(a, g, rows):
-    """`a` and `g` of all places, with the gradient of a row's loss: A is summed over the places of a row, G is their mean."""
+    """`a` and `g` of all locations, for per-sample losses: A is summed over the locations of a sample, G is their mean."""
     return a.T @ a / rows, g.T @ g / len(g)
 
 
@@ -33,7 +33,7 @@ def with_one(a):
 
 
 def patches(images, size, strides, dilation, padding):
-    """The patch around each place of each image, as rows; zeros stand outside of an image."""
+    """The patch around each location of each image, as rows; zeros stand outside of an image."""
     reach = [(k - 1) * d + 1 for k, d in zip(size, dilation, strict=True)]
     shape = images.shape[1:3]
     if padding == "same":

@@ -1,1 +1,1 @@
-"""What `KFAC` keeps of a layer: two factors, whose Kronecker product stands for the curvature."""
+"""The parts of `KFAC`, which approximates a layer's curvature by the Kronecker product of two factors."""

@@ -1,16 +1,18 @@
-"""The inverses of a layer's factors."""
+"""Damped inverses of a layer's Kronecker factors."""
 
 import logging
 
 import numpy as np
 
+from tfdist.errors import DivergenceError
+
 _log = logging.getLogger(__name__)
 
-_RAISES = 3
+_MAX_RETRIES = 3
 
 
 def damped_inverses(inputs: np.ndarray, gradients: np.ndarray, damping: float, layer: str) -> tuple[np.ndarray, np.ndarray]:
-    """Inverts both factors of a layer, with the damping shared between them.
+    """Inverts both factors of a layer, with factored Tikhonov damping.
 
     ```
     pi   = sqrt((tr A / dim A) / (tr G / dim G))            1 where one of them is 0
@@ -20,7 +22,7 @@ def damped_inverses(inputs: np.ndarray, gradients: np.ndarray, damping: float, l
     A: inputs, (groups, n, n), or (1, n) for a diagonal one    G: gradients, (groups, m, m)    lambda: damping
     ```
 
-    The damping is raised tenfold, up to 3 times, for factors that are not positive definite with it.
+    If a damped factor is not positive definite, the damping is raised tenfold, up to 3 times.
 
     Example:
         >>> a, g = damped_inverses(np.array([[[3.0]]]), np.array([[[3.0]]]), 1.0, "dense")
@@ -30,17 +32,21 @@ def damped_inverses(inputs: np.ndarray, gradients: np.ndarray, damping: float, l
     Reference:
         Martens and Grosse 2015, arXiv 1503.05671, section 6.3.
     """
-    of_inputs, of_gradients = _mean_of_diagonal(inputs), _mean_of_diagonal(gradients)
-    pi = (of_inputs / of_gradients) ** 0.5 if of_inputs > 0 and of_gradients > 0 else 1.0
-    for _ in range(_RAISES + 1):
+    input_mean, gradient_mean = _mean_of_diagonal(inputs), _mean_of_diagonal(gradients)
+    pi = (input_mean / gradient_mean) ** 0.5 if input_mean > 0 and gradient_mean > 0 else 1.0
+    for _ in range(_MAX_RETRIES + 1):
         try:
             return _inverse(inputs, pi * damping**0.5), _inverse(gradients, damping**0.5 / pi)
         except np.linalg.LinAlgError:
-            _log.warning("Factors of layer %s cannot be inverted with a damping of %g; ten times as much is tried.", layer, damping)
+            _log.warning(
+                "Factors of layer %s cannot be inverted with a damping of %g; retrying with ten times that.", layer, damping
+            )
             damping *= 10
-    raise ValueError(
-        "The factors of a layer can be inverted when they are finite, which they are if the loss is. Received: factors of "
-        f"layer {layer} that cannot, with a damping of up to {damping / 10:g}. Lower the learning rate, or raise `damping`."
+    raise DivergenceError(
+        "The Kronecker factors of a layer cannot be inverted: check that the loss is finite, lower the learning rate, or "
+        "raise `damping`.",
+        layer=layer,
+        damping=damping / 10,
     )
 
 

@@ -1,4 +1,6 @@
-"""What a layer was given in a step, and what came back to it."""
+"""Forward and backward hooks that record each layer's inputs and output gradients for K-FAC."""
+
+from __future__ import annotations
 
 import dataclasses
 import functools
@@ -6,122 +8,125 @@ import gc
 import inspect
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TypeVar
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
 
+_T = TypeVar("_T")
 KINDS = (keras.layers.Dense, keras.layers.Conv2D, keras.layers.Embedding)
-_OTHER_RULES = (keras.layers.Conv2DTranspose, keras.layers.DepthwiseConv2D)
-_readers_of_all: weakref.WeakSet[Any] = weakref.WeakSet()
+_UNSUPPORTED = (keras.layers.Conv2DTranspose, keras.layers.DepthwiseConv2D)
+# Optimizers that are not built yet; process-wide, since the patched layers cannot know them.
+_unbuilt_readers: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 @dataclasses.dataclass(eq=False)
 class Use:
     """One call of a layer by one replica."""
 
-    inputs: Any
-    gradient: Any = None
-    """Of the loss with respect to what the layer made before the activation, in the last backward pass. A loss that changes other
-    layers only, as that of a GAN's generator, may have been there before."""
+    inputs: tf.Tensor
+    gradient: tf.Tensor | None = None
+    """Of the loss with respect to the pre-activation output, in the last backward pass. An earlier pass may have been for a loss
+    that trains only other layers, such as that of a GAN's generator."""
 
 
-def note_uses(reader: Any) -> None:
-    """Notes the uses of layers from now on: of all, until `layers_of` has said which ones `reader` is for, as long as it lives.
-
-    Keras has no hook for it. `call` of three layers is wrapped, once. It passes on what the layer made, and notes the gradient when
-    it comes back: in `fit` as in a loop of the user's, which ask for the gradients of variables only.
-    """
-    _readers_of_all.add(reader)
+@patch("Keras has no hook for the inputs and output gradients of a layer, and training asks only for the gradients of variables.")
+def patch_layer_calls(patch: Patch) -> None:
+    """Wraps `call` of the supported layers, so that it records uses in `fit` and in custom training loops alike."""
     for kind in KINDS:
-        if not hasattr(kind.call, "tfdist_wraps"):
-            kind.call = _noting(kind.call)
+        patch.set(kind, "call", _recording(kind.call))
 
 
-def layers_of(reader: Any, variables: Sequence[Any]) -> list[Any]:
-    """The layers whose uses are noted that have some variables, in the order of these."""
-    _readers_of_all.discard(reader)
-    places = {id(unwrap(variable)): place for place, variable in enumerate(variables)}
+def record_uses(reader: keras.optimizers.Optimizer) -> None:
+    """Records uses for as long as `reader` lives: of all layers, until `layers_of` narrows that to its own."""
+    _unbuilt_readers.add(reader)
+    patch_layer_calls()
+
+
+def layers_of(reader: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]) -> list[keras.layers.Layer]:
+    """The supported layers that own these variables, in their order; `reader` records only those from now on."""
+    _unbuilt_readers.discard(reader)
+    indices = {id(unwrap(variable)): index for index, variable in enumerate(variables)}
     # Keras's variables do not know their layers, nor do optimizers know the model.
-    layers = [layer for layer in alive(*KINDS) if not isinstance(layer, _OTHER_RULES)]
-    # Of several with one weight, all ranks must take the same.
+    layers = [layer for layer in alive(*KINDS) if not isinstance(layer, _UNSUPPORTED)]
+    # If layers share a weight, all ranks must pick the same one.
     layers.sort(key=lambda layer: str(layer.name))
-    found = {places[id(weight)]: layer for layer in layers if id(weight := weight_of(layer)) in places}
+    found = {indices[id(weight)]: layer for layer in layers if id(weight := weight_of(layer)) in indices}
     for layer in found.values():
         vars(weight_of(layer)).setdefault("tfdist_readers", weakref.WeakSet()).add(reader)
-    return [found[place] for place in sorted(found)]
+    return [found[index] for index in sorted(found)]
 
 
-def alive(*classes: type) -> list[Any]:
-    """All objects of some classes; to be asked when something is built, and not in each step."""
-    return [thing for thing in gc.get_objects() if issubclass(type(thing), classes)]
+def alive(*classes: type[_T]) -> list[_T]:
+    """All live instances of some classes. It scans the heap: call it when building, not in each step."""
+    return [each for each in gc.get_objects() if issubclass(type(each), classes)]
 
 
-def weight_of(layer: Any) -> Any:
+def weight_of(layer: keras.layers.Layer) -> tf.Variable:
     """A layer's kernel, or its embeddings; None if it is not built."""
     names = ("_embeddings", "embeddings") if isinstance(layer, keras.layers.Embedding) else ("_kernel", "kernel")
-    made = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
-    return getattr(made, "_value", None) if KERAS_3 else made  # `value` would be a copy in half precision within a call
+    weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
+    return getattr(weight, "_value", None) if KERAS_3 else weight  # `value` would be a copy in half precision within a call
 
 
-def take_uses(layer: Any) -> list[list[Use]]:
-    """The uses of a layer since its last forward pass, by replica, as far as this graph can read them; they are forgotten."""
-    noted = vars(weight_of(layer)).pop("tfdist_uses", {})
-    # Models are also called outside of replicas, to be built.
-    return [list(filter(_is_at_hand, noted[replica])) for replica in sorted(noted) if noted[replica]]
+def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:
+    """Removes and returns the layer's uses since its last forward pass, by replica, if the current graph can read them."""
+    recorded = vars(weight_of(layer)).pop("tfdist_uses", {})
+    # Models are also called outside of replicas, when they are built.
+    return [list(filter(_is_readable, recorded[replica])) for replica in sorted(recorded) if recorded[replica]]
 
 
-def _noting(call: Callable[..., Any]) -> Callable[..., Any]:
-    def call_and_note(self: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
+    def call_and_record(self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
         weight = weight_of(self)
-        if weight is None or not (_readers_of_all or vars(weight).get("tfdist_readers")):
+        if weight is None or not (_unbuilt_readers or vars(weight).get("tfdist_readers")):
             if weight is not None:
                 vars(weight).pop("tfdist_uses", None)
             return call(self, inputs, *args, **kwargs)
-        uses = _begin(weight)
+        uses = _current_uses(weight)
         if isinstance(self, keras.layers.Embedding):
-            return _pass_on(call(self, inputs, *args, **kwargs), inputs, uses)
-        # Another thread may call the layer meanwhile, so it is a copy that has the other activation.
+            return _tap(call(self, inputs, *args, **kwargs), inputs, uses)
+        # Another thread may call the layer meanwhile, so the hooked activation is set on a copy.
         copy = object.__new__(type(self))
-        vars(copy).update(vars(self), activation=lambda values: (self.activation or tf.identity)(_pass_on(values, inputs, uses)))
+        vars(copy).update(vars(self), activation=lambda values: (self.activation or tf.identity)(_tap(values, inputs, uses)))
         return call(copy, inputs, *args, **kwargs)
 
-    noting = tf.autograph.experimental.do_not_convert(functools.wraps(call)(call_and_note))
-    noting.tfdist_wraps = call
-    noting.__signature__ = inspect.signature(call)  # Keras 2 asks for it without looking inside
-    return noting
+    wrapper = tf.autograph.experimental.do_not_convert(functools.wraps(call)(call_and_record))
+    wrapper.__signature__ = inspect.signature(call)  # Keras 2 does not follow `__wrapped__`
+    return wrapper
 
 
-def _begin(weight: Any) -> list[Use]:
-    """Where this replica notes its uses. A forward pass after a backward pass begins anew."""
+def _current_uses(weight: tf.Variable) -> list[Use]:
+    """This replica's list of uses; a forward pass after a backward pass starts a new one."""
     context = tf.distribute.get_replica_context()
     replica = 0 if context is None else int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
-    noted = vars(weight).setdefault("tfdist_uses", {})
-    if noted.get(replica):
-        noted[replica] = []
-    return noted.setdefault(replica, [])
+    recorded = vars(weight).setdefault("tfdist_uses", {})
+    if recorded.get(replica):
+        recorded[replica] = []
+    return recorded.setdefault(replica, [])
 
 
-def _pass_on(values: Any, inputs: Any, uses: list[Use]) -> Any:
+def _tap(values: tf.Tensor, inputs: tf.Tensor, uses: list[Use]) -> tf.Tensor:
     use = Use(inputs)
 
     @tf.custom_gradient
-    def pass_on(values: Any) -> Any:
-        def note(gradient: Any) -> Any:
+    def tap(values: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
+        def record(gradient: tf.Tensor) -> tf.Tensor:
             if use.gradient is None:
                 uses.append(use)
             use.gradient = gradient
             return gradient
 
-        return tf.identity(values), note
+        return tf.identity(values), record
 
-    return pass_on(values)
+    return tap(values)
 
 
-def _is_at_hand(use: Use) -> bool:
-    """Not what was computed in a loop, a branch or another function."""
+def _is_readable(use: Use) -> bool:
+    """False for a gradient that was computed in a loop, a branch or another function."""
     if tf.executing_eagerly():
         return hasattr(use.gradient, "numpy")
     graph = tf.compat.v1.get_default_graph()

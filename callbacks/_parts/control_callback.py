@@ -1,0 +1,47 @@
+"""The base class of callbacks that control training."""
+
+import inspect
+from typing import Any
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist.errors import UnsupportedError
+from tfdist.integration.fit.model_methods import patch_model_methods
+
+
+class ControlCallback(keras.callbacks.Callback):
+    """A callback that affects training, and so must run on every rank with the same arguments."""
+
+    is_replicated = True  # a joining worker receives its scalar attributes
+    steers = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._epoch = 0
+        patch_model_methods()
+
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
+        self._epoch = epoch
+
+    def get_config(self) -> dict[str, object]:
+        """The constructor arguments that are stored as `name` or `_name`; ranks compare them."""
+        attributes = vars(self)
+        names = {name: name if name in attributes else f"_{name}" for name in inspect.signature(type(self)).parameters}
+        return {name: attributes[attribute] for name, attribute in names.items() if attribute in attributes}
+
+    def get_state(self) -> dict[str, object]:
+        """The state to save in a checkpoint."""
+        return {}
+
+    def set_state(self, state: dict[str, Any]) -> None:
+        """Restores the result of `get_state`."""
+
+    def place_of_update(self, batch: int) -> float:
+        """The training position of the next update in epochs: that of the first batch that it accumulates."""
+        steps = self.params.get("steps")
+        if not steps:
+            raise UnsupportedError(
+                "This callback needs the number of steps per epoch, which is unknown: give `fit(steps_per_epoch=...)`.", steps=steps
+            )
+        accumulated, _ = batches_of_update(self.model.optimizer)
+        return max(0.0, self._epoch + (batch - accumulated) / steps)
