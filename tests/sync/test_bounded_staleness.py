@@ -2,12 +2,13 @@
 
 import keras
 import numpy as np
-import pytest
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.sync.test_local_sgd import check_run_in_parts, LAYOUTS, some_rows, train
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import BoundedStaleness
 
 
@@ -40,20 +41,18 @@ def test_gradients_come_some_steps_later():
         with strategy.scope():
             model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
             model.compile(keras.optimizers.SGD(0.05), "mse")
-        model.fit(x, y, batch_size=8, shuffle=False, verbose=0)  # the last batch has 4 rows
+        model.fit(x, y, batch_size=8, shuffle=False, verbose=0)  # the last batch has 4 samples
         expected = rule(x, y, np.ones((6, 1)), sync, 8, 0.05)
         np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_a_run_in_parts_is_one_run():
+def check_resuming_matches_an_uninterrupted_run():
     check_run_in_parts(BoundedStaleness(2, "delay"), lambda: keras.optimizers.SGD(0.1))
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_a_loss_scale_is_refused():
+def check_a_loss_scale_is_refused():
     strategy = tfdist.HierarchicalStrategy(sync=BoundedStaleness(2))
-    with pytest.raises(ValueError, match="A gradient that arrives later was scaled by a loss scale of before"):
+    with refused(IncompatibleFeaturesError, stale_gradients="BoundedStaleness", loss_scaling=...):
         train(strategy, lambda: tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.1)))
 
 
@@ -67,7 +66,13 @@ def test_the_compensation_is_that_of_the_paper():
 
 
 def test_bad_arguments():
-    with pytest.raises(ValueError, match="`staleness` must be a number of steps, 0 or more. Received: staleness=-1"):
+    with refused(InvalidArgumentError, staleness=-1):
         BoundedStaleness(-1)
-    with pytest.raises(ValueError, match="`compensation` must be 'delay', 'rate' or None. Received: compensation='more'"):
+    with refused(InvalidArgumentError, compensation="more"):
         BoundedStaleness(1, "more")
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_resuming_and_loss_scaling():
+    check_resuming_matches_an_uninterrupted_run()
+    check_a_loss_scale_is_refused()

@@ -1,19 +1,19 @@
-"""What callbacks see of ranks that step apart."""
+"""What callbacks see under local steps."""
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows, train
 from tfdist.callbacks import BatchSizeRamp, LearningRateWarmup, NoiseScaleMonitor, RollbackOnDivergence, TrainingReport
+from tfdist.errors import IncompatibleFeaturesError
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_the_report_says_how_often_ranks_exchange():
+def check_the_report_says_how_often_ranks_exchange():
     kernel, others = 6 * 5, 5 + 5 + 1  # which are the two fragments
     # How often, and how many weights an epoch of 7 steps sends: of fragments, one after the steps 2, 4 and 6, and both at its end.
     for sync, exchanges, staleness, weights in (
@@ -26,11 +26,10 @@ def test_the_report_says_how_often_ranks_exchange():
         last = report.get_state()["rows"][-1]
         assert (last["exchanges"], last["staleness"]) == (exchanges, staleness)
         assert last["exchange_s"] > 0
-        assert 0 <= 7 * last["handed_bytes"] - 4 * weights < 100, (sync, last)  # and a few numbers: rows, and the loss
+        assert 0 <= 7 * last["handed_bytes"] - 4 * weights < 100, (sync, last)  # and a few numbers: samples, and the loss
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_batches_and_rates_are_those_of_all_rows():
+def check_batch_sizes_and_learning_rates_are_global():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3))
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
@@ -42,8 +41,14 @@ def test_batches_and_rates_are_those_of_all_rows():
     assert float(np.array(model.optimizer.iterations)) == 6 + 3
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_what_looks_at_single_steps_of_all_is_refused():
+def check_per_step_callbacks_are_refused():
     for callback in (RollbackOnDivergence(), NoiseScaleMonitor(), keras.callbacks.TerminateOnNaN()):
-        with pytest.raises(ValueError, match=f"this callback needs those of all.*Received: {type(callback).__name__}"):
+        with refused(IncompatibleFeaturesError, sync="LocalSGD", per_step_callback=type(callback).__name__):
             train(tfdist.HierarchicalStrategy(sync=LocalSGD(3)), callbacks=[callback])
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_callbacks_under_local_steps():
+    check_the_report_says_how_often_ranks_exchange()
+    check_batch_sizes_and_learning_rates_are_global()
+    check_per_step_callbacks_are_refused()

@@ -1,4 +1,4 @@
-"""Models that have more than one part, and scripts that do more than one `fit`: ranks that step apart come together again."""
+"""Models that have more than one part, and scripts that do more than one `fit`: ranks are synchronized after local steps."""
 
 import keras
 import numpy as np
@@ -6,10 +6,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows, train
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import CheckpointError, InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD
 
 
@@ -50,7 +52,7 @@ def build(sync):
 
 
 def assert_together(model):
-    """They have the same weights, and go on with the same moments."""
+    """They have the same weights, and continue with the same moments."""
     x, y = some_rows()
     for _ in range(3):
         assert_equal_on_all_ranks(model.distribute_strategy, [weight.numpy() for weight in model.weights])
@@ -64,7 +66,7 @@ class Stop(keras.callbacks.Callback):
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
-def test_teachers_and_all_optimizers_come_together():
+def test_teachers_and_all_optimizers_are_synchronized():
     x, y = some_rows()
     model = build(LocalSGD(4))
     before = model.teacher.get_weights()[0]
@@ -78,7 +80,7 @@ def test_teachers_and_all_optimizers_come_together():
 
 
 class SumsItself(keras.Model):
-    """Hands its optimizer what its own replicas have summed."""
+    """Hands its optimizer what its own replicas have all-reduced."""
 
     def __init__(self):
         super().__init__()
@@ -99,20 +101,20 @@ class SumsItself(keras.Model):
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_what_would_train_apart_is_refused():
+def test_models_that_would_diverge_across_ranks_are_refused():
     x, y = some_rows()
     with tfdist.HierarchicalStrategy(sync=BoundedStaleness(2)).scope():
         model = SumsItself()
         model(x[:1])
         model.compile("sgd")
-    with pytest.raises(ValueError, match="gradients must reach an optimizer unsummed"):
+    with refused(UnsupportedStepError, fingerprints=...):
         model.fit(x, y, batch_size=8, verbose=0)
 
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4))
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse", steps_per_execution=3)
-    with pytest.raises(ValueError, match="`steps_per_execution` must divide `every_steps`"):
+    with refused(InvalidArgumentError, steps_per_execution=3, every_steps=4):
         model.fit(x, y, batch_size=8, verbose=0)
 
     clients = [tf.data.Dataset.from_tensor_slices((x[place::4], y[place::4])).batch(4) for place in range(4)]
@@ -120,12 +122,12 @@ def test_what_would_train_apart_is_refused():
     with tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=clients)).scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
-    with pytest.raises(ValueError, match="Within a round, each client has weights of its own"):
+    with refused(UnsupportedError, round=1):
         model.fit(verbose=0, callbacks=[look])
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_another_way_goes_on_where_an_epoch_ends():
+def test_another_policy_resumes_only_at_the_end_of_an_epoch():
     """Within an epoch, ranks have what only the same way can use; a lower staleness is the same way."""
 
     def run(sync, epochs, *others, **steps):
@@ -137,7 +139,7 @@ def test_another_way_goes_on_where_an_epoch_ends():
     run(LocalSGD(4), 2)
     with pytest.raises(InterruptedError):
         run(LocalSGD(4), 4, Stop(), every_steps=3)
-    with pytest.raises(ValueError, match="holds what only the same `sync` can go on from"):
+    with refused(CheckpointError, sync="BoundedStaleness", saved_with="LocalSGD"):
         run(BoundedStaleness(3), 4)
     run(LocalSGD(4, outer_optimizer=None), 4)
     with pytest.raises(InterruptedError):
@@ -145,7 +147,9 @@ def test_another_way_goes_on_where_an_epoch_ends():
     strategy = tfdist.HierarchicalStrategy(sync=BoundedStaleness(1))
     seen = []
     look = keras.callbacks.LambdaCallback(
-        on_train_batch_end=lambda batch, logs: seen.append([len(sent) for sent in strategy.extended.runner.sync._sent.values()])
+        on_train_batch_end=lambda batch, logs: seen.append(
+            [len(sent) for sent in strategy.extended.runner.sync._in_flight.values()]
+        )
     )
     train(strategy, callbacks=[CheckpointAndResume("saved"), look], epochs=6)
     assert seen[0] == [1]

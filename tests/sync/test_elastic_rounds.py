@@ -1,4 +1,4 @@
-"""Ranks that step apart, of which one is lost, and another joins."""
+"""Local steps in an elastic job, where a rank is lost and a worker joins."""
 
 import os
 import signal
@@ -35,7 +35,7 @@ def rule(x, y, steps_of_rank):
         for rank, rounds in enumerate(steps_of_rank):
             own = kernel
             for batch in range(4 * number, 4 * number + 4):
-                # The rows of a batch are those of the ranks that are there when it is read.
+                # The samples of a batch are those of the ranks that are there when it is read.
                 rows = slice(12 * batch + 4 * rank, 12 * batch + 4 * rank + 4)
                 own = own - 0.05 * 2 * x[rows].T @ (x[rows] @ own - y[rows]) / 4
             if number < rounds:
@@ -61,7 +61,7 @@ def test_a_lost_rank_costs_its_local_steps_only():
 
 
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
-def test_others_join_between_rounds():
+def test_workers_join_between_rounds():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(4), elastic=True)
     model = train(strategy, 16, [Slow()])
     assert strategy.size == 3

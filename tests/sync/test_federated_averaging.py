@@ -8,16 +8,18 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.plans.clients import deal_clients, draw_clients
 from tfdist.sync import FederatedAveraging
 
 BATCH, RATE = 4, 0.05
 ENDS = [0, 6, 10, 21, 25, 40]
-"""Where the rows of each of five clients begin and end."""
+"""Where the samples of each of five clients begin and end."""
 
 
 of_keras_3 = pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 takes simulated clients only")
@@ -101,7 +103,7 @@ def test_one_batch_each_is_a_step_of_all():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_round_that_was_cut_off_is_done_again():
+def test_an_interrupted_round_is_repeated():
     class Stop(keras.callbacks.Callback):
         """Ends as if killed, in the third round."""
 
@@ -126,8 +128,7 @@ def test_a_round_that_was_cut_off_is_done_again():
 
 
 @of_keras_3
-@on_ranks(Layout(2, 1, "mpi"))
-def test_each_client_may_weigh_its_classes():
+def check_each_client_may_weigh_its_classes():
     strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging())
     model, (x, _) = linear_model(strategy), clients()[strategy.rank]
     weights = {0: 1.0, 1: 2.0 + strategy.rank}
@@ -135,16 +136,15 @@ def test_each_client_may_weigh_its_classes():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_what_needs_common_steps_is_refused():
+def check_what_needs_common_steps_is_refused():
     model = linear_model(tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=datasets())))
-    with pytest.raises(ValueError, match="`fit` trains on the data of `clients`, and takes none itself"):
+    with refused(InvalidArgumentError, x=..., clients=5):
         model.fit(*some_rows(), verbose=0)
-    with pytest.raises(ValueError, match="Clients have steps of their own: save after epochs"):
+    with refused(IncompatibleFeaturesError, federated=True, mid_epoch_checkpoints=2):
         model.fit(verbose=0, callbacks=[CheckpointAndResume("steps", every_steps=2)])
 
 
-def test_clients_are_drawn_anew_and_dealt_by_their_steps():
+def test_clients_are_sampled_each_round_and_balanced_by_steps():
     rounds = [draw_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
     assert all(len(set(drawn)) == 3 for drawn in rounds)
     assert len({client for drawn in rounds for client in drawn}) == 10
@@ -155,11 +155,17 @@ def test_clients_are_drawn_anew_and_dealt_by_their_steps():
 
 
 def test_bad_arguments():
-    with pytest.raises(ValueError, match=r"`fraction` must be a number in \(0, 1\]. Received: fraction=0"):
+    with refused(InvalidArgumentError, fraction=0):
         FederatedAveraging(fraction=0)
-    with pytest.raises(ValueError, match="`local_epochs` must be"):
+    with refused(InvalidArgumentError, local_epochs=0):
         FederatedAveraging(local_epochs=0)
-    with pytest.raises(ValueError, match="`proximal` must be"):
+    with refused(InvalidArgumentError, proximal=-1):
         FederatedAveraging(proximal=-1)
-    with pytest.raises(ValueError, match="`clients` must be a list of batched datasets"):
+    with refused(InvalidArgumentError, clients=[]):
         FederatedAveraging(clients=[])
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_class_weights_and_refused_arguments():
+    check_each_client_may_weigh_its_classes()
+    check_what_needs_common_steps_is_refused()

@@ -1,18 +1,19 @@
-"""Parts of a model that are exchanged in turns, while steps go on: by the rule, in NumPy."""
+"""Fragments that are all-reduced in turn beside the steps, against a NumPy twin."""
 
 import keras
 import numpy as np
-import pytest
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import between_hosts, check_run_in_parts, some_rows
 from tests.training import assert_equal_on_all_ranks
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import DiLoCo, LocalSGD
 
 
 def rule(x, y, weights, ranks, rate, momentum):
-    """Two weights, each sent every four steps, two steps after the other; 8 rows a step for each rank."""
+    """Two weights, each sent every four steps, two steps after the other; 8 samples a step for each rank."""
     own, start = [[*weights] for _ in range(ranks)], [*weights]
     velocity, sent, last = [np.zeros_like(weight) for weight in weights], None, [0, 0]
 
@@ -56,17 +57,21 @@ def test_fragments_are_those_of_the_rule():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_a_run_that_goes_on_with_a_fragment_on_its_way_is_one_run():
+def check_resuming_with_a_fragment_in_flight():
     check_run_in_parts(DiLoCo(every_steps=4, fragments=2))
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_fragments_are_not_compressed():
-    with between_hosts(), pytest.raises(ValueError, match="What is sent beside steps is not compressed"):
+def check_fragments_are_not_compressed():
+    with between_hosts(), refused(IncompatibleFeaturesError, background_sync="fragments=2", compression="fp16"):
         tfdist.HierarchicalStrategy(sync=LocalSGD(4, fragments=2), compression="fp16")
 
 
 def test_there_are_no_more_fragments_than_steps():
-    with pytest.raises(ValueError, match="`fragments` must be a number from 1 to `every_steps`. Received: fragments=5"):
+    with refused(InvalidArgumentError, fragments=5):
         LocalSGD(4, fragments=5)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_resuming_and_compression():
+    check_resuming_with_a_fragment_in_flight()
+    check_fragments_are_not_compressed()

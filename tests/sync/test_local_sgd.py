@@ -1,4 +1,4 @@
-"""Ranks that step apart: their weights are those of the rule, and in the identity setting those of one process."""
+"""Local SGD: the ranks' weights are those of the rule, and in the identity setting those of one process."""
 
 import contextlib
 import os
@@ -10,11 +10,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.comm import executor
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
 LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
@@ -27,7 +29,7 @@ def some_rows(count=50):
 
 
 def train(strategy=None, optimizer=lambda: keras.optimizers.SGD(0.1), callbacks=(), epochs=3, metrics=()):
-    """The last batch has two rows, so that ranks, or replicas, have other numbers of them; with metrics, it is validated too."""
+    """The last batch has two samples, so that ranks, or replicas, have other numbers of them; with metrics, it is validated too."""
     keras.utils.set_random_seed(0)
     with (strategy or tf.distribute.get_strategy()).scope():
         layers = [keras.Input((6,)), keras.layers.Dense(5, activation="tanh"), keras.layers.Dense(1, activation="sigmoid")]
@@ -41,7 +43,7 @@ def train(strategy=None, optimizer=lambda: keras.optimizers.SGD(0.1), callbacks=
 
 
 @on_ranks(*LAYOUTS)
-def test_an_exchange_after_each_step_is_a_step_of_all():
+def test_averaging_after_each_step_matches_synchronous_training():
     expected = once("local sgd", lambda: train(metrics=METRICS)[1])
     for sync, metrics in (
         (LocalSGD(1), METRICS),
@@ -84,7 +86,7 @@ def test_rounds_are_those_of_the_rule():
     meetings, barrier = [], strategy.extended.group.round_barrier
     strategy.extended.group.round_barrier = lambda purpose, rows: meetings.append(purpose()) or barrier(purpose, rows)
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
-    parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's rows lie side by side
+    parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's samples lie side by side
     expected, exchanges = rule(x, y, np.ones((6, 1)), parts, 3, 12, 0.05, 0.9)
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
     assert len(meetings) == exchanges == 3
@@ -115,7 +117,7 @@ def check_run_in_parts(sync, optimizer=lambda: keras.optimizers.Adam(0.01)):
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_run_that_goes_on_in_the_middle_of_a_round_is_one_run():
+def test_resuming_in_a_round_matches_an_uninterrupted_run():
     check_run_in_parts(DiLoCo(every_steps=4))
 
 
@@ -158,29 +160,29 @@ def test_changes_are_compressed_as_gradients_are():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_needs_all_ranks_in_every_step_is_refused():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(2))
-    with pytest.raises(ValueError, match="This optimizer sends itself what other ranks need"):
+    with refused(IncompatibleFeaturesError, dgc="DGC"):
         train(strategy, lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
-    with pytest.raises(ValueError, match="This optimizer sends itself what other ranks need"):
+    with refused(IncompatibleFeaturesError, dgc="DGC"):
         train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(1)), lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
-    with pytest.raises(ValueError, match="With `use_ema`, each rank would end with the mean of its own path"):
+    with refused(IncompatibleFeaturesError, local_weights="LocalSGD", ema="Adam"):
         train(strategy, lambda: keras.optimizers.Adam(0.1, use_ema=True))
 
 
 def test_bad_arguments():
-    with pytest.raises(ValueError, match="`every_steps` must be a number of steps, 1 or more. Received: every_steps=0"):
+    with refused(InvalidArgumentError, every_steps=0):
         LocalSGD(0)
-    with pytest.raises(ValueError, match="`start_step` must be"):
+    with refused(InvalidArgumentError, start_step=-1):
         LocalSGD(1, start_step=-1)
-    with pytest.raises(ValueError, match="`outer_optimizer` must be a Keras optimizer. Received: outer_optimizer='sgd'"):
+    with refused(InvalidArgumentError, outer_optimizer="sgd"):
         LocalSGD(1, outer_optimizer="sgd")
-    with pytest.raises(ValueError, match="`scope` must be one of"):
+    with refused(InvalidArgumentError, scope="cluster"):
         LocalSGD(1, scope="cluster")
     used = keras.optimizers.SGD()
     used.build([keras.Variable(1.0) if keras.__version__ >= "3" else tf.Variable(1.0)])
-    with pytest.raises(ValueError, match="`outer_optimizer` must be one that has trained nothing"):
+    with refused(InvalidArgumentError, outer_optimizer=used):
         LocalSGD(1, outer_optimizer=used)
-    with pytest.raises(ValueError, match="`sync` must be one of `tfdist.sync`"):
+    with refused(InvalidArgumentError, sync="local"):
         tfdist.HierarchicalStrategy(sync="local")
-    with pytest.raises(ValueError, match="The stages of a pipeline exchange in every step"):
+    with refused(IncompatibleFeaturesError, sync="DiLoCo", pipeline=...):
         tfdist.HierarchicalStrategy(sync=DiLoCo(), pipelined=True)
     assert DiLoCo(50) == DiLoCo(50) != DiLoCo(51)

@@ -35,8 +35,7 @@ class Stop(keras.callbacks.Callback):
         self.model.stop_training = batch == 4
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_whoever_looks_into_a_round_ends_it():
+def check_evaluating_ends_a_round():
     """By plain averaging, an exchange more or less after each step is none: these are the steps of all."""
     callbacks = [Look("end"), Look("begin"), Stop()]
     expected, _ = train(tfdist.HierarchicalStrategy(), callbacks=callbacks, epochs=2)
@@ -46,8 +45,7 @@ def test_whoever_looks_into_a_round_ends_it():
             np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_fragments_begin_anew_after_a_look():
+def check_fragments_restart_after_an_evaluation():
     """It ends a round as the end of an epoch does: one epoch with a look is two of its parts."""
     x, y = some_rows()
     for when, steps in (("begin", 3), ("end", 4)):
@@ -61,7 +59,7 @@ def test_fragments_begin_anew_after_a_look():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_those_of_all_rows():
-    """The last batch has one row, so that the second rank has none."""
+    """The last batch has one sample, so that the second rank has none."""
     x, y = some_rows(33)
     for sync in (LocalSGD(100), BoundedStaleness(0)):
         strategy = tfdist.HierarchicalStrategy(sync=sync)
@@ -78,8 +76,7 @@ def test_statistics_are_those_of_all_rows():
         np.testing.assert_allclose(np.array(statistics.moving_mean), (17 * expected[0] + 16 * expected[1]) / 33, atol=1e-6)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_one_state_of_the_optimizer_is_left():
+def check_optimizer_state_is_replicated_after_fit():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3))
     model, _ = train(strategy, lambda: keras.optimizers.Adam(0.01))
     x, y = some_rows(8)
@@ -88,8 +85,7 @@ def test_one_state_of_the_optimizer_is_left():
     assert_equal_on_all_ranks(strategy, [np.array(variable) for variable in training_variables(model)])
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_a_run_goes_on_without_sync():
+def check_resuming_without_sync():
     class Kill(keras.callbacks.Callback):
         """Ends as if killed, in the middle of a round."""
 
@@ -108,8 +104,7 @@ def test_a_run_goes_on_without_sync():
     assert_equal_on_all_ranks(model.distribute_strategy, [np.array(variable) for variable in training_variables(model)])
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_models_of_before_do_not_count():
+def check_earlier_models_do_not_count():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3))
     gc.disable()
     models = [train(strategy)[0].get_weights()]
@@ -136,8 +131,7 @@ def test_a_whole_program_exchanges_less_often():
     tf.distribute.experimental_set_strategy(None)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_statistics_go_on_in_the_middle_of_a_round():
+def check_statistics_resume_in_the_middle_of_a_round():
     class Kill(keras.callbacks.Callback):
         """Ends as if killed, in the middle of a round."""
 
@@ -161,3 +155,17 @@ def test_statistics_go_on_in_the_middle_of_a_round():
             run(sync, name, Kill())
         for mine, theirs in zip(run(sync, name), whole, strict=True):
             np.testing.assert_array_equal(mine, theirs)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_evaluation_and_other_calls_end_a_round():
+    check_evaluating_ends_a_round()
+    check_fragments_restart_after_an_evaluation()
+    check_optimizer_state_is_replicated_after_fit()
+    check_earlier_models_do_not_count()
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_resuming_in_the_middle_of_a_round():
+    check_resuming_without_sync()
+    check_statistics_resume_in_the_middle_of_a_round()

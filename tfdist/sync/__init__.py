@@ -1,4 +1,4 @@
-"""When ranks exchange, if not in every step: given to a strategy as `sync`."""
+"""Alternatives to an all-reduce in every step, given to a strategy as `sync`."""
 
 from tfdist.sync.bounded_staleness import BoundedStaleness as BoundedStaleness
 from tfdist.sync.diloco import DiLoCo as DiLoCo

@@ -1,18 +1,17 @@
-"""What ways to exchange have in common."""
-
-from typing import Any
+"""The base class of the settings that a strategy takes as `sync`."""
 
 from tfdist.compatibility import Feature, Features
+from tfdist.errors import InvalidArgumentError
 
 
 class Sync:
-    """A way to exchange, whose settings must be the same on all ranks."""
+    """The settings of a sync policy; `tfdist.sync.policies.registry` says which policy runs them."""
 
-    def get_config(self) -> dict[str, Any]:
-        """What must be the same on all ranks."""
+    def get_config(self) -> dict[str, object]:
+        """The settings, which must be the same on all ranks."""
         found = dict(vars(self))
         outer = found.get("outer_optimizer")
-        if outer is not None:  # Keras numbers optimizers in the order of their making
+        if outer is not None:  # Keras numbers optimizers in the order of creation
             found["outer_optimizer"] = {**outer.get_config(), "name": type(outer).__name__}
         return found
 
@@ -28,12 +27,9 @@ class Sync:
         return hash(frozenset(vars(self)))  # the names alone, since an optimizer is equal to another one with the same settings
 
 
-def check_outer_optimizer(optimizer: Any) -> None:
-    """Refuses what is no Keras optimizer, or has trained something."""
+def check_outer_optimizer(optimizer: object) -> None:
+    """Refuses anything but None or an unused Keras optimizer."""
     if optimizer is not None and not hasattr(optimizer, "apply_gradients"):
-        raise ValueError(f"`outer_optimizer` must be a Keras optimizer. Received: outer_optimizer={optimizer!r}.")
+        raise InvalidArgumentError("`outer_optimizer` must be a Keras optimizer.", outer_optimizer=optimizer)
     if getattr(optimizer, "_trainable_variables", None) or getattr(optimizer, "_index_dict", None):  # Keras 3, Keras 2
-        raise ValueError(
-            "`outer_optimizer` must be one that has trained nothing: it gets the changes of all weights. Received: "
-            f"{type(optimizer).__name__}, built for others."
-        )
+        raise InvalidArgumentError("`outer_optimizer` is built for other variables: pass a new one.", outer_optimizer=optimizer)

@@ -1,4 +1,4 @@
-"""Steps that do not wait for the gradients of other ranks."""
+"""Stale-synchronous training."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import numpy as np
 
 from tfdist.arguments import check_number
 from tfdist.compatibility import Feature, Features
+from tfdist.errors import InvalidArgumentError
 from tfdist.sync.base import Sync
 
 Compensation = Literal["delay", "rate"]
@@ -15,24 +16,24 @@ _LAMBDA, _DECAY, _EPSILON = np.array([2.0, 0.95, 1e-7], np.float32)
 
 
 class BoundedStaleness(Sync):
-    """Lets each rank be some steps ahead of the slowest, and sums gradients meanwhile.
+    """Stale-synchronous training: a rank may be some steps ahead of the slowest, while gradients are all-reduced.
 
     ```
-    step t of each rank k:    g_k(t) = gradient of its rows at w(t);   the sum G(t) over ranks begins
+    step t of each rank k:    g_k(t) = gradient of its samples at w(t);   their all-reduce G(t) starts
                               w(t + 1) = the optimizer's step from w(t) with G(t - s)
     ```
 
-    A rank waits only if another one is more than s steps behind, or if a sum takes longer than s steps. All ranks have the same
-    weights after the same number of steps, and a run can be repeated to the last bit. The first s steps of a `fit` get a gradient
+    A rank waits only if another one is more than s steps behind, or an all-reduce takes over s steps. All ranks have the same
+    weights after the same number of steps, and a run is reproducible bit for bit. The first s steps of a `fit` get a gradient
     of 0, and the gradients of its last s are not used: one `fit` of many epochs is better than many of one.
 
     Args:
         staleness: s, 0 or more; with 0, ranks exchange in every step as without `sync`.
-        compensation: What is done about the age of a gradient. "delay" corrects it by what the weights have changed meanwhile,
-            "rate" divides it by s, which SGD takes as a lower learning rate. Defaults to `None`: nothing.
+        compensation: The correction of a stale gradient. "delay" corrects it by the change of the weights since then,
+            "rate" divides it by s, which SGD takes as a lower learning rate. Defaults to `None`: no correction.
 
     Raises:
-        ValueError: If `staleness` is below 0, or the compensation not known.
+        ValueError: If `staleness` is below 0, or the compensation is unknown.
 
     Example:
         >>> strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.BoundedStaleness(3, compensation="delay"))
@@ -45,7 +46,7 @@ class BoundedStaleness(Sync):
     def __init__(self, staleness: int, compensation: Compensation | None = None) -> None:
         check_number("staleness", staleness, lambda s: s >= 0 and s == int(s), "a number of steps, 0 or more")
         if compensation is not None and compensation not in get_args(Compensation):
-            raise ValueError(f"`compensation` must be 'delay', 'rate' or None. Received: compensation={compensation!r}.")
+            raise InvalidArgumentError("`compensation` must be 'delay', 'rate' or None.", compensation=compensation)
         self.staleness, self.compensation = staleness, compensation
 
     def correct(
@@ -61,8 +62,8 @@ class BoundedStaleness(Sync):
         Args:
             gradient: g, computed at `then`.
             now: The weights to which it is applied.
-            then: Those of s steps before.
-            mean_square: m, as this returned it for the gradient before; None for the first one.
+            then: The weights of s steps earlier.
+            mean_square: m, as returned for the previous gradient; None for the first one.
 
         Returns:
             The gradient that the optimizer gets, and m.

@@ -1,12 +1,17 @@
-"""Many steps alone, between which a momentum keeps the direction."""
+"""DiLoCo: local SGD with long rounds and an outer momentum."""
 
-from typing import Any
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 from tfdist.sync.local_sgd import LocalSGD, Scope
 
+if TYPE_CHECKING:
+    from tfdist._compat.keras_version import keras
+
 
 class DiLoCo(LocalSGD):
-    """`LocalSGD` as for machines that are far from each other: hundreds of steps, then one of SGD with Nesterov's momentum.
+    """`LocalSGD` for slow networks: hundreds of local steps, then one outer step of SGD with Nesterov momentum.
 
     ```
     D = mean over ranks of (w - w_k)      after H steps of AdamW on each rank k
@@ -16,10 +21,10 @@ class DiLoCo(LocalSGD):
 
     Args:
         every_steps: H. Defaults to 500.
-        start_step: The first step that ranks take apart. Defaults to 0.
-        outer_optimizer: Another one. Defaults to the above.
-        scope: Who trains alone: "ranks" or "hosts". Defaults to "ranks".
-        fragments: In how many parts weights are sent, in turns. Defaults to 1.
+        start_step: The first local step. Defaults to 0.
+        outer_optimizer: A Keras optimizer, not yet used. Defaults to the SGD above.
+        scope: What trains locally: "ranks" or "hosts". Defaults to "ranks".
+        fragments: The number of fragments in which weights are sent, in turn. Defaults to 1.
 
     Example:
         >>> strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.DiLoCo(every_steps=50))
@@ -29,10 +34,15 @@ class DiLoCo(LocalSGD):
     """
 
     def __init__(
-        self, every_steps: int = 500, start_step: int = 0, outer_optimizer: Any = None, scope: Scope = "ranks", fragments: int = 1
+        self,
+        every_steps: int = 500,
+        start_step: int = 0,
+        outer_optimizer: keras.optimizers.Optimizer | None = None,
+        scope: Scope = "ranks",
+        fragments: int = 1,
     ) -> None:
         if outer_optimizer is None:
-            from tfdist._compat.keras_version import keras  # the class must be known before a program has chosen Keras's settings
+            from tfdist._compat.keras_version import keras  # not earlier: a script may not have chosen Keras's settings
 
             outer_optimizer = keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)
         super().__init__(every_steps, start_step, outer_optimizer, scope, fragments)

@@ -1,38 +1,44 @@
-"""Rounds of training on data that stay where they are."""
+"""Federated averaging."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from tfdist.arguments import check_number
 from tfdist.compatibility import Feature, Features
+from tfdist.errors import InvalidArgumentError
 from tfdist.sync.base import check_outer_optimizer, Sync
+
+if TYPE_CHECKING:
+    import tensorflow as tf
+
+    from tfdist._compat.keras_version import keras
 
 
 class FederatedAveraging(Sync):
-    """Lets clients train alone on data that nobody else sees, a round in each epoch of `fit`, and goes on from the mean.
+    """Federated averaging: in each epoch of `fit`, clients train on private data, and all continue from the weighted mean.
 
     ```
     w = weights that all have
-    each epoch:   S = a part C of the clients, drawn anew
-    client k:     w_k = w;  E times through its n_k rows, with the gradient g + mu (w_k - w)
-    all:          D = sum over S of (n_k / n) (w - w_k)             n: the rows of S
+    each epoch:   S = a random fraction C of the clients
+    client k:     w_k = w;  E times through its n_k samples, with the gradient g + mu (w_k - w)
+    all:          D = sum over S of (n_k / n) (w - w_k)             n: the samples of S
                   w = w - D, or the outer optimizer's step with the gradient D
     ```
 
-    Each rank is a client, and gives `fit` its own data; or `clients` are simulated, dealt out over the ranks so that all have as
-    many steps, and `fit` needs no data. The batch size is that of a client. What the model's optimizer keeps begins anew with each
-    client, also its count of steps, by which a schedule goes: to change the rate from round to round, use `LearningRateScheduler`.
-    Statistics of batch normalisation are averaged as weights are. A client that has not finished when the epoch ends is left out.
+    Each rank is a client and passes its own data to `fit`; or `clients` are simulated, assigned to ranks so as to balance their
+    steps, and `fit` takes no data. The batch size is that of a client. The optimizer state is reset for each client, including
+    the step count that a schedule reads: to change the learning rate between rounds, use `LearningRateScheduler`. Batch
+    normalization statistics are averaged like weights. A client that has not finished when the epoch ends is left out.
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.
         fraction: C, in (0, 1]; one client at least takes part. Defaults to 1.
         proximal: mu, 0 or more: holds clients near the common weights. Defaults to 0.
-        outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the mean is taken as it is.
+        outer_optimizer: keras.optimizers.Optimizer | None Keras optimizer, not yet used. Defaults to `None`: the plain mean.
         clients: A batched `tf.data.Dataset` for each simulated client, the same list on all ranks. Defaults to `None`.
-        seed: Of the draw. Defaults to 0.
+        seed: The seed of the client sampling. Defaults to 0.
 
     Raises:
         ValueError: If a number is outside its range, the optimizer has been used, or there is no client.
@@ -52,8 +58,8 @@ class FederatedAveraging(Sync):
         local_epochs: int = 1,
         fraction: float = 1.0,
         proximal: float = 0.0,
-        outer_optimizer: Any = None,
-        clients: Sequence[Any] | None = None,
+        outer_optimizer: keras.optimizers.Optimizer | None = None,
+        clients: Sequence[tf.data.Dataset] | None = None,
         seed: int = 0,
     ) -> None:
         check_number("local_epochs", local_epochs, lambda n: n >= 1 and n == int(n), "a number of epochs, 1 or more")
@@ -62,14 +68,14 @@ class FederatedAveraging(Sync):
         check_outer_optimizer(outer_optimizer)
         given = clients if isinstance(clients, list | tuple) else [clients]
         if clients is not None and not (given and all(hasattr(each, "element_spec") for each in given)):
-            kinds = ", ".join(sorted({type(each).__name__ for each in given}))
-            raise ValueError(f"`clients` must be a list of batched datasets, one for each client. Received: {kinds or 'none'}.")
+            kinds = sorted({type(each).__name__ for each in given})
+            raise InvalidArgumentError("`clients` must be a list of batched datasets, one for each client.", clients=kinds)
         self.local_epochs, self.fraction, self.proximal = local_epochs, fraction, proximal
         self.outer_optimizer = outer_optimizer
         self.clients = None if clients is None else list(clients)
         self.seed = seed
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {**super().get_config(), "clients": None if self.clients is None else len(self.clients)}
 
     @property

@@ -1,42 +1,45 @@
-"""Steps that each rank takes alone."""
+"""Local SGD."""
 
 from __future__ import annotations
 
-from typing import Any, get_args, Literal
+from typing import get_args, Literal, TYPE_CHECKING
 
 from tfdist.arguments import check_known, check_number
 from tfdist.compatibility import Feature, Features
 from tfdist.sync.base import check_outer_optimizer, Sync
 
+if TYPE_CHECKING:
+    from tfdist._compat.keras_version import keras
+
 Scope = Literal["ranks", "hosts"]
 
 
 class LocalSGD(Sync):
-    """Lets each rank train alone for some steps, after which all go on from the mean of their weights.
+    """Local SGD: each rank takes some steps alone, after which all continue from the mean of their weights.
 
     ```
     w = weights that all ranks have
-    each rank k:   w_k = w;  H steps on its own rows of each batch, by the model's optimizer
-    all:           D = sum over k of (n_k / n) (w - w_k)             n_k of n rows were those of rank k
+    each rank k:   w_k = w;  H steps on its own shard of each batch, by the model's optimizer
+    all:           D = sum over k of (n_k / n) (w - w_k)             n_k of n samples were those of rank k
                    w = w - D                                         without an outer optimizer
                    w = outer optimizer's step with the gradient D    with one
     ```
 
-    Ranks read the batches that they would have read anyway, and exchange after each H-th step, at the end of an epoch, and before
-    `evaluate` and `predict`. So what is validated, saved and returned are the same weights on all ranks, and an epoch's metrics
-    count all rows. Statistics of batch normalisation are averaged too. What the optimizer keeps, and a loss scale, stay each rank's
-    own until `fit` ends; then all have those of the first rank.
+    Ranks read the same batches as without `sync`. They synchronize after every H steps, at the end of an epoch, and before
+    `evaluate` and `predict`, so all ranks validate, save and return the same weights, and an epoch's metrics cover all samples.
+    Batch normalization statistics are averaged too. The optimizer state and a loss scale stay local until `fit` ends; then all
+    ranks get those of rank 0.
 
-    With `fragments`, no step waits for a whole model: each H / P steps, the next of P parts of the weights is sent, and the mean of
-    the part before taken, which has been on its way meanwhile. What a rank has changed since it sent a part is kept on top of it.
+    With `fragments`, no step waits for the whole model: every H / P steps the next of P fragments is sent, and the mean of the
+    previous one, which was in flight meanwhile, is applied. What a rank has changed since it sent a fragment is kept on top.
 
-    With H = 1 and SGD without momentum, these are the weights of a training that exchanges in every step.
+    With H = 1 and SGD without momentum, the weights are those of synchronous training.
 
     Args:
         every_steps: H, 1 or more.
-        start_step: The first step that ranks take apart. Defaults to 0.
-        outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the mean is taken as it is.
-        scope: Who trains alone: "ranks", or "hosts", whose ranks sum their gradients in every step. Defaults to "ranks".
+        start_step: The first local step. Defaults to 0.
+        outer_optimizer: keras.optimizers.Optimizer | None Keras optimizer, not yet used. Defaults to `None`: the plain mean.
+        scope: What trains locally: "ranks", or "hosts", whose ranks all-reduce in every step. Defaults to "ranks".
         fragments: P, from 1 to H. Defaults to 1: all weights at once.
 
     Raises:
@@ -52,7 +55,12 @@ class LocalSGD(Sync):
     """
 
     def __init__(
-        self, every_steps: int, start_step: int = 0, outer_optimizer: Any = None, scope: Scope = "ranks", fragments: int = 1
+        self,
+        every_steps: int,
+        start_step: int = 0,
+        outer_optimizer: keras.optimizers.Optimizer | None = None,
+        scope: Scope = "ranks",
+        fragments: int = 1,
     ) -> None:
         check_number("every_steps", every_steps, lambda n: n >= 1 and n == int(n), "a number of steps, 1 or more")
         check_number("start_step", start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")

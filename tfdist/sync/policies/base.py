@@ -1,81 +1,72 @@
-"""What is common to all ways in which ranks step apart."""
+"""The base class of sync policies under which ranks take local steps."""
+
+from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.compatibility import Features
+from tfdist.errors import CheckpointError
 from tfdist.state.host_variable import host_variable
 from tfdist.state.store import assign
 from tfdist.step.components import SyncPolicy
 from tfdist.step.runner import StepRunner
+from tfdist.sync.base import Sync
+from tfdist.sync.policies.packing import AsyncAllReduce
+
+
+class PolicyContext(NamedTuple):
+    """What a policy is built from, besides its settings."""
+
+    runner: StepRunner
+    compresses: bool
+    create_async_all_reduce: Callable[[], AsyncAllReduce]
 
 
 class LocalStepPolicy(SyncPolicy):
-    """Lets ranks take steps of a `fit` without waiting for each other.
+    """Lets ranks take the steps of a `fit` without waiting for each other.
 
-    ```
-    on_fit_begin     begin_epoch     begin_steps     a step, or several, in which this rank sees its own rows only     end_steps    ...
-                                  exchange        at the end of an epoch, and before anything else is done with the model
-    on_fit_end
-    ```
+    It counts the steps, and synchronizes metrics and statistics at the end of an epoch and before any other use of the model.
+    A subclass keeps the weights equal: through `exchange` in each step, or through `_deltas` and `_apply` after each round.
 
     Attributes:
-        exchanges: How often all ranks have exchanged.
-        exchange_s: How long this rank has waited for it.
-        handed_bytes: What this rank has given to be summed, before compression.
-        staleness: By how many steps gradients come later.
+        has_local_state: Whether each rank has its own weights and optimizer state between synchronizations.
+        staleness: By how many steps gradients are delayed.
+        exchanges: The number of synchronizations.
+        exchange_s: How long this rank has waited for them.
+        handed_bytes: What this rank has passed to all-reduces, before compression.
     """
 
-    has_local_steps = True
-    has_local_state = False
-    """Whether each rank has weights and slots of its own between two exchanges."""
-    staleness = 0
+    has_local_steps, has_local_state, staleness = True, False, 0
 
-    def __init__(self, sync: Any, runner: StepRunner) -> None:
-        self._sync, self._runner, self._group = sync, runner, runner.group
+    def __init__(self, sync: Sync, context: PolicyContext) -> None:
+        self._sync, self._runner, self._group = sync, context.runner, context.runner.group
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
-        self._kept: ReducerState | None = None
-        self._is_stepping = self._is_broken_off = False
-        self._model: Any = None
-        self._written = weakref.WeakKeyDictionary[Any, dict[int, Any]]()
-        # Steps count themselves: callbacks, and the end of the data, may keep one from being taken.
-        self._taken = host_variable([0, 0], tf.int64)
+        self._residuals = ReducerState() if context.compresses else None
+        self._is_stepping = self._was_interrupted = False
+        self._model: keras.Model = None  # until the first step
+        self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()
+        # Counted in the graph: a callback, or the end of the data, may prevent a step that Keras has announced.
+        self._counts = host_variable([0, 0], tf.int64)
 
     @property
     def steps(self) -> int:
-        """How many steps this rank has taken apart since the last exchange."""
-        return int(self._taken.numpy()[0])
+        """This rank's local steps since the last synchronization."""
+        return int(self._counts.numpy()[0])
 
     @property
-    def rows(self) -> int:
-        """How many rows these had."""
-        return int(self._taken.numpy()[1])
-
-    def record_samples(self, rows: Any) -> None:
-        self._taken.assign_add(tf.stack([tf.constant(1, tf.int64), tf.cast(rows, tf.int64)]))
-
-    def is_local_step(self, call: Call | None) -> bool:
-        """Whether the step that is being traced is one that each rank takes for itself."""
-        return self._is_stepping and call is not None and call.method == "fit"
-
-    def on_fit_begin(self, arguments: dict[str, Any]) -> None:
-        """Forgets what a `fit` before has left, and may change what this one was given."""
-        self._is_broken_off = False
-
-    def on_call_begin(self, call: Call, *, trains: bool) -> None:
-        if call.method == "train_on_batch":
-            self.before_synchronous_step()
-        else:
-            self.synchronize()
+    def samples(self) -> int:
+        """The samples of these steps."""
+        return int(self._counts.numpy()[1])
 
     @property
     def features(self) -> Features:
@@ -84,30 +75,43 @@ class LocalStepPolicy(SyncPolicy):
     def counters(self) -> dict[str, float]:
         return {name: float(getattr(self, name)) for name in ("exchanges", "staleness", "exchange_s", "handed_bytes")}
 
-    def on_fit_end(self, model: Any, *, completed: bool) -> None:
-        """After the last epoch, or where an error ends it: others may not come to an exchange then."""
-        self._is_stepping, self._is_broken_off = False, not completed
+    def is_local_step(self, call: Call | None) -> bool:
+        return self._is_stepping and call is not None and call.method == "fit"
+
+    def record_samples(self, samples: int | tf.Tensor) -> None:
+        self._counts.assign_add(tf.stack([tf.constant(1, tf.int64), tf.cast(samples, tf.int64)]))
+
+    def record_written(self, variables: list[tf.Variable]) -> None:
+        if (call := current_call()) is not None:
+            self._written.setdefault(call.model, {}).update({id(variable): variable for variable in variables})
+
+    def on_fit_begin(self, arguments: dict[str, object]) -> None:
+        self._was_interrupted = False
+
+    def on_call_begin(self, call: Call, *, trains: bool) -> None:
+        if call.method == "train_on_batch":
+            self.before_synchronous_step()
+        else:
+            self.synchronize()
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        self._is_stepping, self._was_interrupted = False, not completed
         if not KERAS_3 and self._model is not None:
-            self._model.train_function = None  # `train_on_batch` would take it, whose steps are those of all ranks
+            self._model.train_function = None  # `train_on_batch`, whose steps are synchronous, would reuse it
         if completed:
-            self._settle()
+            self._replicate_optimizer_state()
 
     def before_synchronous_step(self) -> None:
-        """Before steps that ranks take together are traced: if a `fit` has ended by an error that the script has caught."""
-        if self._is_broken_off:
-            self._is_broken_off = False
+        if self._was_interrupted:
+            self._was_interrupted = False
             with tf.init_scope():
                 self.synchronize()
-                self._settle()
+                self._replicate_optimizer_state()
 
-    def _settle(self) -> None:
-        """Lets all ranks go on from the same."""
-
-    def begin_steps(self, model: Any) -> None:
+    def begin_steps(self, model: keras.Model) -> None:
         self._model, self._is_stepping = model, True
 
     def end_steps(self) -> None:
-        """After them; not if a callback ends the epoch there."""
         self._is_stepping = False
 
     def end_epoch(self) -> None:
@@ -115,104 +119,98 @@ class LocalStepPolicy(SyncPolicy):
         self.synchronize()
 
     def synchronize(self) -> None:
-        """Lets all ranks have the same model, and metrics that count all rows, if some steps were taken apart since they had."""
+        """Gives all ranks the same model, and metrics over all samples, if any local step is pending."""
         if self.steps:
-            self._exchange_all()
+            self._end_round()
 
-    def _exchange_all(self) -> None:
-        begun_s = time.perf_counter()
-        self._runner.commit(self._exchange, self._variables)
-        self._taken.assign([0, 0])
+    def _end_round(self) -> None:
+        start_s = time.perf_counter()
+        self._runner.commit(self._reduce_round, self._round_variables)
+        self._counts.assign([0, 0])
         self.exchanges += 1
-        self.exchange_s += time.perf_counter() - begun_s
+        self.exchange_s += time.perf_counter() - start_s
 
-    def _exchange(self) -> None:
-        """Sums first, and then changes variables: a rank may be lost in the midst of the sums."""
-        share = self._group.round_barrier(self._purpose, self.rows)
-        changes, written = self._changes(share), self._statistics()
-        values = [_of_rank(variable, share) for variable in written]
-        self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*changes, *values])
-        sums = self._runner.exchange_deltas(changes, self._kept)
+    def _reduce_round(self) -> None:
+        """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
+        share = self._group.round_barrier(self._purpose, self.samples)
+        deltas, written = self._deltas(share), self._statistics()
+        values = [_contribution(variable, share) for variable in written]
+        self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*deltas, *values])
+        totals = self._runner.exchange_deltas(deltas, self._residuals)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
             assign(variable, value) if total is None else total.assign(value)
-        self._apply(sums)
+        self._apply(totals)
 
-    def _purpose(self) -> str:
-        return f"exchange after {self.steps} steps"
-
-    def _changes(self, share: float) -> list[Any]:
-        """What is summed of the weights; `share`: which part of the rows this rank had."""
-        return []
-
-    def _apply(self, sums: list[Any]) -> None:
-        """Changes the weights by the sums."""
-
-    def _variables(self) -> list[Any]:
-        """What `_apply` changes, the same on all ranks."""
-        return []
-
-    def state_dict(self, model: Any) -> dict[str, np.ndarray]:
-        """What a checkpoint needs besides variables, as arrays; all ranks must call it."""
-        saved = {"way": np.array(self._way()), "round": self._group.all_gather_stacked(self._taken.numpy())}
-        for index, statistic in _not_trained(self._model).items():
-            if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
-                saved[f"statistic{index}"] = self._group.all_gather_stacked(first_copy(statistic).numpy())
-        return saved
-
-    def _way(self) -> str:
-        """What must be the same to go on from what was saved."""
-        return type(self._sync).__name__
-
-    def load_state_dict(self, model: Any, saved: Mapping[str, np.ndarray], /) -> None:
-        """Goes on from there; another way to exchange begins anew."""
-        if "round" not in saved:
-            return
-        before = str(saved.get("way", self._way()))
-        if before == self._way():
-            self._restore(model, saved)
-        elif saved["round"][:, 0].any():
-            raise ValueError(
-                "Between two exchanges, a checkpoint holds what only the same `sync` can go on from: use that, or a checkpoint of "
-                f"an epoch's end. Received: {self._way()} after {before}."
-            )
-
-    def _restore(self, model: Any, saved: Mapping[str, np.ndarray]) -> None:
-        """Does so; other ranks begin with a new round."""
-        places, rank = saved["round"], self._group.rank
-        is_same = len(places) == self._group.size
-        self._taken.assign(places[rank] if is_same else [0, 0])
-        for index, statistic in _not_trained(model).items():
-            if is_same and f"statistic{index}" in saved:
-                assign(statistic, saved[f"statistic{index}"][rank])
-
-    def record_written(self, variables: list[Any]) -> None:
-        """Remembers what replicas of the running call write for themselves: variables of metrics and statistics."""
-        call = current_call()
-        if call is not None:
-            self._written.setdefault(call.model, {}).update({id(variable): variable for variable in variables})
-
-    def _statistics(self) -> list[Any]:
-        """Those of the model that is trained, on all ranks in the order in which its steps were traced."""
+    def _statistics(self) -> list[tf.Variable]:
+        """The metrics and statistics that steps write, in the order of tracing, which is the same on all ranks."""
         if self._model is None:
             return []
         trained = {id(unwrap(weight)) for weight in self._model.trainable_weights}  # a constraint writes these too
         return [variable for variable in self._written.get(self._model, {}).values() if id(variable) not in trained]
 
+    def _purpose(self) -> str:
+        return f"exchange after {self.steps} steps"
 
-def statistics_of(model: Any) -> list[Any]:
-    """What replicas write that is no metric, as batch normalisation does: between two exchanges each rank has its own."""
-    return [weight for weight in _not_trained(model).values() if not weight.trainable]  # others are of layers that are frozen
+    def _deltas(self, share: float) -> list[tf.Tensor]:
+        """What this rank all-reduces at the end of a round, given its share of the round's samples."""
+        return []
+
+    def _apply(self, totals: list[tf.Tensor]) -> None:
+        """Updates the weights with the all-reduced deltas."""
+
+    def _round_variables(self) -> list[tf.Variable]:
+        """The variables that the end of a round changes."""
+        return []
+
+    def _replicate_optimizer_state(self) -> None:
+        """Makes the optimizer state equal on all ranks again."""
+
+    def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
+        """The state that a checkpoint needs besides variables; all ranks must call it."""
+        saved = {"way": np.array(self._checkpoint_tag()), "round": self._group.all_gather_stacked(self._counts.numpy())}
+        for index, statistic in _untrained_weights(self._model).items():
+            if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
+                saved[f"statistic{index}"] = self._group.all_gather_stacked(first_copy(statistic).numpy())
+        return saved
+
+    def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
+        """Resumes from a checkpoint; that of another policy is accepted only between rounds."""
+        if "round" not in saved:
+            return
+        tag = self._checkpoint_tag()
+        if str(saved.get("way", tag)) == tag:
+            self._restore(model, saved)
+        elif saved["round"][:, 0].any():
+            message = "Only the same `sync` can resume in the middle of a round: use it, or a checkpoint of an epoch's end."
+            raise CheckpointError(message, sync=tag, saved_with=str(saved["way"]))
+
+    def _checkpoint_tag(self) -> str:
+        """Names the settings that must be the same to resume; stored in checkpoints, so it must never change."""
+        return type(self._sync).__name__
+
+    def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
+        """With another number of ranks, a new round starts."""
+        counts, rank = saved["round"], self._group.rank
+        is_same_size = len(counts) == self._group.size
+        self._counts.assign(counts[rank] if is_same_size else [0, 0])
+        for index, statistic in _untrained_weights(model).items():
+            if is_same_size and f"statistic{index}" in saved:
+                assign(statistic, saved[f"statistic{index}"][rank])
 
 
-def _not_trained(model: Any) -> dict[int, Any]:
-    """The weights that an optimizer leaves alone, by their places."""
-    kept = [] if model is None else [unwrap(weight) for weight in model.non_trainable_weights]
-    return {index: weight for index, weight in enumerate(kept) if weight.dtype.is_floating}
+def statistics_of(model: keras.Model) -> list[tf.Variable]:
+    """The weights that layers update themselves, as batch normalization does; not those of frozen layers."""
+    return [weight for weight in _untrained_weights(model).values() if not weight.trainable]
 
 
-def _of_rank(variable: Any, share: float) -> Any:
-    """What this rank adds to a metric's count, or to the mean of a statistic."""
+def _untrained_weights(model: keras.Model | None) -> dict[int, tf.Variable]:
+    weights = [] if model is None else [unwrap(weight) for weight in model.non_trainable_weights]
+    return {index: weight for index, weight in enumerate(weights) if weight.dtype.is_floating}
+
+
+def _contribution(variable: tf.Variable, share: float) -> tf.Tensor:
+    """This rank's term in the total of a metric, or in the mean of a statistic."""
     if total_of(variable) is not None:
         return tf.add_n([copy.read_value() for copy in copies(variable)])
     return share * first_copy(variable)

@@ -1,40 +1,44 @@
-"""Gradients of a rank as one message, which counts by its rows."""
+"""Packs tensors into one float32 buffer, for an all-reduce that is weighted by samples."""
 
-import concurrent.futures
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from concurrent.futures import Future
+from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
-BeginSum = Callable[[np.ndarray], concurrent.futures.Future[np.ndarray]]
-"""Begins to sum an array over ranks, in place."""
+AsyncAllReduce = Callable[[np.ndarray], Future[np.ndarray]]
+"""Starts an in-place all-reduce that runs beside the steps."""
 
 
-class Sent(NamedTuple):
-    """What is on its way."""
+class InFlight(NamedTuple):
+    """An all-reduce that has been started."""
 
-    sums: concurrent.futures.Future[np.ndarray]
-    """Of what `pack_by_rows` has made."""
-    weights: np.ndarray
-    """Those of this rank when it was sent; empty if nobody asks."""
-    place: int = 0
-    """Which part of the model it is."""
+    total: Future[np.ndarray]  # of what `pack_weighted` returned
+    weights: np.ndarray  # of this rank at that time; empty if not needed
+    fragment: int = 0
 
 
-def pack(values: list[Any]) -> Any:
-    """All of them, one after the other, as float32."""
+def resolved(total: np.ndarray) -> Future[np.ndarray]:
+    """The future of an all-reduce whose result comes from a checkpoint."""
+    future = Future[np.ndarray]()
+    future.set_result(total)
+    return future
+
+
+def pack(values: list[tf.Tensor]) -> tf.Tensor:
+    """Flattens and concatenates values as float32."""
     return tf.concat([tf.cast(tf.reshape(tf.convert_to_tensor(value), [-1]), tf.float32) for value in values], 0)
 
 
-def pack_by_rows(gradients: list[Any], rows: Any) -> Any:
-    """Means over rows, times their number, and the number; 1 if it is not known."""
-    weight = tf.ones([1]) if rows is None else tf.cast(tf.reshape(rows, [1]), tf.float32)
-    return tf.concat([pack(gradients) * weight, weight], 0)
+def pack_weighted(means: list[tf.Tensor], samples: int | tf.Tensor | None) -> tf.Tensor:
+    """Packs means times their number of samples, followed by that number; 1 if it is unknown."""
+    weight = tf.ones([1]) if samples is None else tf.cast(tf.reshape(samples, [1]), tf.float32)
+    return tf.concat([pack(means) * weight, weight], 0)
 
 
-def unpack(packed: Any, like: list[Any]) -> list[Any]:
-    """Values of these shapes and dtypes."""
+def unpack(packed: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
+    """Splits a buffer into tensors with the shapes and dtypes of `like`."""
     sizes = [value.shape.num_elements() for value in like]
     packed.set_shape([sum(sizes)])
     return [tf.cast(tf.reshape(part, old.shape), old.dtype) for part, old in zip(tf.split(packed, sizes), like, strict=True)]

@@ -1,36 +1,40 @@
-"""Gradients that arrive some steps later."""
+"""The sync policy of `BoundedStaleness`: stale-synchronous updates."""
+
+from __future__ import annotations
 
 import collections
-import concurrent.futures
 import time
 import zlib
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
-from tfdist.step.runner import StepRunner
-from tfdist.sync.policies.base import LocalStepPolicy
-from tfdist.sync.policies.packing import BeginSum, pack, pack_by_rows, Sent, unpack
+from tfdist.errors import UnsupportedStepError
+from tfdist.sync.bounded_staleness import BoundedStaleness
+from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 
 
 class StaleGradients(LocalStepPolicy):
-    """Begins the sum of a step's gradients, and hands the optimizer that of some steps before; see `BoundedStaleness`."""
+    """Starts the all-reduce of a step's gradients, and gives the optimizer the result of an earlier one."""
 
-    def __init__(self, sync: Any, runner: StepRunner, begin_sum: BeginSum) -> None:
-        super().__init__(sync, runner)
-        self._begin_sum, self.staleness = begin_sum, sync.staleness
-        self._sent: dict[int, collections.deque[Sent]] = {}
+    _sync: BoundedStaleness
+
+    def __init__(self, sync: BoundedStaleness, context: PolicyContext) -> None:
+        super().__init__(sync, context)
+        self._all_reduce, self.staleness = context.create_async_all_reduce(), sync.staleness
+        self._in_flight: dict[int, collections.deque[InFlight]] = {}
         self._mean_squares: dict[int, np.ndarray | None] = {}
 
-    def on_fit_begin(self, arguments: dict[str, Any]) -> None:
+    def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
-        self._sent, self._mean_squares = {}, {}
+        self._in_flight, self._mean_squares = {}, {}
 
-    def exchange(self, gradients: list[Any], variables: list[Any], rows: Any) -> list[Any]:
-        packed = pack_by_rows(gradients, rows)
+    def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
+        packed = pack_weighted(gradients, samples)
         weights = pack([first_copy(variable) for variable in variables]) if self._sync.compensation == "delay" else tf.zeros([0])
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
 
@@ -41,47 +45,46 @@ class StaleGradients(LocalStepPolicy):
 
     def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
         self.handed_bytes += packed.nbytes
-        sent = self._sent.setdefault(number, collections.deque())
-        sent.append(Sent(self._begin_sum(packed), weights))
+        sent = self._in_flight.setdefault(number, collections.deque())
+        sent.append(InFlight(self._all_reduce(packed), weights))
         if len(sent) <= self._sync.staleness:
             return np.zeros(len(packed) - 1, np.float32)
-        arrived, begun_s = sent.popleft(), time.perf_counter()
-        total = arrived.sums.result()
+        arrived, start_s = sent.popleft(), time.perf_counter()
+        total = arrived.total.result()
         self.exchanges += 1
-        self.exchange_s += time.perf_counter() - begun_s
+        self.exchange_s += time.perf_counter() - start_s
         mean, before = total[:-1] / total[-1], self._mean_squares.get(number)
         gradient, self._mean_squares[number] = self._sync.correct(mean, weights, arrived.weights, before)
         return gradient
 
     def end_epoch(self) -> None:
         super().end_epoch()
-        # These are equal as long as all gradients go through `exchange`; nothing else brings ranks together.
-        mark = 0
+        # Weights stay equal only if all gradients go through `exchange`: nothing else synchronizes them.
+        fingerprint = 0
         for weight in self._model.trainable_weights:
-            mark = zlib.crc32(first_copy(unwrap(weight)).numpy().tobytes(), mark)
-        marks = self._group.all_gather_stacked(np.array([mark])).ravel().tolist()
-        if len(set(marks)) > 1:
-            raise ValueError(
-                "With BoundedStaleness, gradients must reach an optimizer unsummed, since it gets those of all ranks later: this "
-                f"model's `train_step` sums them itself, and ranks train apart. Received: weights with the marks {marks}."
+            fingerprint = zlib.crc32(first_copy(unwrap(weight)).numpy().tobytes(), fingerprint)
+        fingerprints = self._group.all_gather_stacked(np.array([fingerprint])).ravel().tolist()
+        if len(set(fingerprints)) > 1:
+            raise UnsupportedStepError(
+                "The weights of the ranks differ. With BoundedStaleness, `train_step` must pass its gradients to an optimizer "
+                "without all-reducing them itself.",
+                fingerprints=fingerprints,
             )
 
-    def state_dict(self, model: Any) -> dict[str, np.ndarray]:
-        on_the_way = [(f"{number}.{index}", each) for number, sent in self._sent.items() for index, each in enumerate(sent)]
-        saved = {f"sent{place}": each.sums.result() for place, each in on_the_way}
-        saved |= {f"then{place}": each.weights for place, each in on_the_way}
+    def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
+        in_flight = [(f"{number}.{index}", each) for number, sent in self._in_flight.items() for index, each in enumerate(sent)]
+        saved = {f"sent{key}": each.total.result() for key, each in in_flight}
+        saved |= {f"then{key}": each.weights for key, each in in_flight}
         saved |= {f"square{number}": each for number, each in self._mean_squares.items() if each is not None}
         return {**super().state_dict(model), **saved}
 
-    def _restore(self, model: Any, saved: Mapping[str, np.ndarray]) -> None:
+    def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         super()._restore(model, saved)
         self._mean_squares = {int(name[6:]): value for name, value in saved.items() if name.startswith("square")}
-        self._sent = {}
-        places = [name.removeprefix("sent") for name in saved if name.startswith("sent")]
-        for name in sorted(places, key=lambda place: int(place.partition(".")[2])):
-            future = concurrent.futures.Future[np.ndarray]()
-            future.set_result(saved[f"sent{name}"])
-            of_sum = self._sent.setdefault(int(name.partition(".")[0]), collections.deque())
-            of_sum.append(Sent(future, saved[f"then{name}"]))
-            if len(of_sum) > self._sync.staleness:  # it was larger then
-                of_sum.popleft()
+        self._in_flight = {}
+        keys = [name.removeprefix("sent") for name in saved if name.startswith("sent")]
+        for key in sorted(keys, key=lambda key: int(key.partition(".")[2])):
+            queue = self._in_flight.setdefault(int(key.partition(".")[0]), collections.deque())
+            queue.append(InFlight(resolved(saved[f"sent{key}"]), saved[f"then{key}"]))
+            if len(queue) > self._sync.staleness:  # the checkpoint had a larger staleness
+                queue.popleft()

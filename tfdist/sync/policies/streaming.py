@@ -1,111 +1,108 @@
-"""Parts of a model that are on their way while steps go on."""
+"""The sync policy of `LocalSGD(fragments=)`: streaming synchronization, which overlaps with the steps."""
 
-import concurrent.futures
+from __future__ import annotations
+
 import time
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy
-from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.plans.fragments import count_turns, plan_fragments
 from tfdist.state.store import assign
-from tfdist.step.runner import StepRunner
-from tfdist.sync.policies.base import LocalStepPolicy
-from tfdist.sync.policies.packing import BeginSum, pack, pack_by_rows, Sent, unpack
+from tfdist.sync.local_sgd import LocalSGD
+from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 from tfdist.sync.policies.periodic import PeriodicAveraging
 
 
 class StreamingRounds(PeriodicAveraging):
-    """Sends a part of the model, and takes its sum when the next part is sent; see `fragments` of `LocalSGD`."""
+    """Starts the all-reduce of one fragment of the weights, and applies its result when the next fragment is due."""
 
-    _changes, _apply = LocalStepPolicy._changes, LocalStepPolicy._apply  # nothing is left for the end of a round
+    _deltas, _apply = LocalStepPolicy._deltas, LocalStepPolicy._apply  # nothing is left for the end of a round
 
-    def __init__(self, sync: Any, runner: StepRunner, begin_sum: BeginSum, inside: Subgroup | None) -> None:
-        super().__init__(sync, runner, inside=inside)
-        self._begin_sum = begin_sum
-        self._fragments: list[slice] = []
-        self._sent: Sent | None = None
+    def __init__(self, sync: LocalSGD, context: PolicyContext) -> None:
+        super().__init__(sync, context)
+        self._all_reduce = context.create_async_all_reduce()
+        self._slices: list[slice] = []
+        self._in_flight: InFlight | None = None
         self._turns = 0
-        self._before: list[tuple[int, int]] = []
-        """At how many steps and rows each fragment was sent last."""
+        self._sent_at: list[tuple[int, int]] = []  # the counts of steps and samples when each fragment was last sent
 
-    def on_fit_begin(self, arguments: dict[str, Any]) -> None:
+    def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
-        self._sent = None
+        self._in_flight = None
 
     def _after_steps(self) -> None:
-        while self._turns < count_turns(self.steps, self._sync.every_steps, len(self._fragments)):
-            self._send(self._turns % len(self._fragments))
+        while self._turns < count_turns(self.steps, self._sync.every_steps, len(self._slices)):
+            self._send(self._turns % len(self._slices))
             self._turns += 1
 
-    def _exchange_all(self) -> None:
-        for index in range(len(self._fragments)):
+    def _end_round(self) -> None:
+        for index in range(len(self._slices)):
             self._send(index)
-        self._take()
-        super()._exchange_all()
-        self._begin_turns()
+        self._receive()
+        super()._end_round()
+        self._reset_turns()
 
-    def state_dict(self, model: Any) -> dict[str, np.ndarray]:
+    def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         saved = {
             **super().state_dict(model),
-            "before": self._group.all_gather_stacked(np.array(self._before)),
+            "before": self._group.all_gather_stacked(np.array(self._sent_at)),
             "turns": np.array(self._turns),
         }
-        if self._sent is not None:
-            weights = self._group.all_gather_stacked(self._sent.weights)
-            saved |= {"sent": np.array(self._sent.place), "sums": self._sent.sums.result(), "weights": weights}
+        if self._in_flight is not None:
+            weights = self._group.all_gather_stacked(self._in_flight.weights)
+            saved |= {"sent": np.array(self._in_flight.fragment), "sums": self._in_flight.total.result(), "weights": weights}
         return saved
 
-    def _restore(self, model: Any, saved: Mapping[str, np.ndarray]) -> None:
+    def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         super()._restore(model, saved)
         if not self.steps:
             return
         self._turns, rank = int(saved["turns"]), self._group.rank
-        self._before = [(int(steps), int(rows)) for steps, rows in saved["before"][rank]]
+        self._sent_at = [(int(steps), int(samples)) for steps, samples in saved["before"][rank]]
         if "sent" in saved:
-            future = concurrent.futures.Future[np.ndarray]()
-            future.set_result(saved["sums"])
-            self._sent = Sent(future, saved["weights"][rank], int(saved["sent"]))
+            self._in_flight = InFlight(resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"]))
 
-    def _begin(self, model: Any) -> None:
-        self._fragments = plan_fragments([weight.shape.num_elements() for weight in model.trainable_weights], self._sync.fragments)
-        self._begin_turns()
-        super()._begin(model)
+    def _begin_round(self, model: keras.Model) -> None:
+        self._slices = plan_fragments([weight.shape.num_elements() for weight in model.trainable_weights], self._sync.fragments)
+        self._reset_turns()
+        super()._begin_round(model)
 
-    def _begin_turns(self) -> None:
-        self._before, self._turns = [(0, 0)] * len(self._fragments), 0
+    def _reset_turns(self) -> None:
+        self._sent_at, self._turns = [(0, 0)] * len(self._slices), 0
 
-    def _parts(self) -> list[slice]:
-        return self._fragments
+    def _fragments(self) -> list[slice]:
+        return self._slices
 
     def _send(self, index: int) -> None:
-        """Takes what is on its way, and sends the next fragment unless nothing has changed in it."""
-        self._take()
-        (steps, rows), now = self._before[index], (self.steps, self.rows)
+        """Applies the fragment in flight, and sends the next one unless no step has changed it."""
+        self._receive()
+        (steps, samples), now = self._sent_at[index], (self.steps, self.samples)
         if steps == now[0]:
             return
-        part, weight = self._fragments[index], now[1] - rows
+        part, weight = self._slices[index], now[1] - samples
         weights = pack([first_copy(variable) for variable in self._weights[part]])
-        packed = pack_by_rows([pack(self._start[part]) - weights], weight).numpy()
-        self._before[index] = now
+        packed = pack_weighted([pack(self._start[part]) - weights], weight).numpy()
+        self._sent_at[index] = now
         self.exchanges += 1
         self.handed_bytes += packed.nbytes
-        self._sent = Sent(self._begin_sum(packed), weights.numpy(), index)
+        self._in_flight = InFlight(self._all_reduce(packed), weights.numpy(), index)
 
-    def _take(self) -> None:
-        """Goes on from what all ranks have, and what this one has changed since it was sent."""
-        if self._sent is None:
+    def _receive(self) -> None:
+        """Applies the fragment in flight, keeping on top of it what this rank has changed since sending it."""
+        if self._in_flight is None:
             return
-        begun_s = time.perf_counter()
-        (sums, sent, index), self._sent = self._sent, None
-        total = sums.result()
-        self.exchange_s += time.perf_counter() - begun_s
-        part = self._fragments[index]
+        start_s = time.perf_counter()
+        (future, sent, index), self._in_flight = self._in_flight, None
+        total = future.result()
+        self.exchange_s += time.perf_counter() - start_s
+        part = self._slices[index]
         mean = total[:-1] / max(total[-1], 1)
-        changes, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
-        self._start[part] = self._go_on(index, changes)
+        deltas, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
+        self._start[part] = self._outer_step(index, deltas)
         for variable, weight, value in zip(self._weights[part], before, self._start[part], strict=True):
             assign(variable, value + (first_copy(variable) - weight))

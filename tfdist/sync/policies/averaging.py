@@ -1,0 +1,109 @@
+"""Weight averaging, which local SGD and federated averaging share."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, optimizers_of, unwrap
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.state.placement import PER_RANK, placement_of, REPLICATED, set_placement
+from tfdist.state.store import assign
+from tfdist.state.training_state import training_variables
+from tfdist.step.features import optimizer_features
+from tfdist.sync import FederatedAveraging, LocalSGD
+from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.outer_optimizer import optimizer_state, OuterOptimizer
+
+
+class WeightAveraging(LocalStepPolicy):
+    """Ends a round by applying the mean change of the weights to those of its start, directly or through an outer optimizer."""
+
+    has_local_state = True
+    _sync: LocalSGD | FederatedAveraging
+
+    def __init__(self, sync: LocalSGD | FederatedAveraging, context: PolicyContext) -> None:
+        super().__init__(sync, context)
+        self._outers: weakref.WeakKeyDictionary[keras.Model, list[OuterOptimizer]] = weakref.WeakKeyDictionary()
+        self._weights: list[tf.Variable] = []
+        self._start: list[tf.Tensor] = []
+        self._has_local_slots = False
+
+    def join(self, model: keras.Model) -> None:
+        self._begin_round(model)
+
+    def variables(self) -> list[tf.Variable]:
+        outers = self._outers.get(self._model, []) if self._model is not None else []
+        return [slot for outer in outers for slot in outer.state()]
+
+    def _begin_round(self, model: keras.Model) -> None:
+        self._model = model
+        self._weights = [unwrap(weight) for weight in model.trainable_weights]
+        self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
+        for optimizer in optimizers_of(model):
+            check_compatible({Feature.LOCAL_WEIGHTS: type(self._sync).__name__}, optimizer_features(optimizer))
+            set_placement([slot for slot in optimizer_state(optimizer) if placement_of(slot) is REPLICATED], PER_RANK)
+        self._has_local_slots = True
+        outers, parts = self._outers.get(model, []), self._fragments()
+        is_same = len(outers) == len(parts) and all(o.fits(self._start[p]) for o, p in zip(outers, parts, strict=True))
+        if self._sync.outer_optimizer is not None and not is_same:  # some layers may have been frozen
+            self._outers[model] = [OuterOptimizer(self._sync.outer_optimizer, self._start[part]) for part in parts]
+
+    def _fragments(self) -> list[slice]:
+        """The weights of each outer optimizer."""
+        return [slice(0, len(self._model.trainable_weights))]
+
+    def _end_round(self) -> None:
+        set_placement(self._weights, REPLICATED)  # a rank that is behind after a failure receives those of the others
+        super()._end_round()
+
+    def _deltas(self, share: float) -> list[tf.Tensor]:
+        return [share * (start - first_copy(weight)) for start, weight in zip(self._start, self._weights, strict=True)]
+
+    def _apply(self, totals: list[tf.Tensor]) -> None:
+        new = [start - delta for start, delta in zip(self._start, totals, strict=True)]
+        for index, part in enumerate(self._fragments()):
+            new[part] = self._outer_step(index, totals[part])
+        for weight, value in zip(self._weights, new, strict=True):
+            assign(weight, value)
+        self._start = new
+
+    def _outer_step(self, fragment: int, deltas: list[tf.Tensor]) -> list[tf.Tensor]:
+        start = self._start[self._fragments()[fragment]]
+        if self._model in self._outers:
+            return self._outers[self._model][fragment].step(start, deltas)
+        return [value - delta for value, delta in zip(start, deltas, strict=True)]
+
+    def _round_variables(self) -> list[tf.Variable]:
+        return [*self._weights, *self._statistics(), *self.variables()]
+
+    def _replicate_optimizer_state(self) -> None:
+        if self._has_local_slots:
+            weights = {id(unwrap(weight)) for weight in self._model.weights}
+            slots = [each for each in training_variables(self._model) if id(each) not in weights]
+            set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
+            self._runner.initial_values.broadcast(slots)
+            self._has_local_slots = False
+
+    def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
+        slots = {f"outer{i}": slot.numpy() for i, slot in enumerate(self.variables())}
+        start = {f"round{i}": value.numpy() for i, value in enumerate(self._start if self.steps else [])}
+        return {**super().state_dict(model), **start, **slots}
+
+    def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
+        super()._restore(model, saved)
+        self._begin_round(model)
+        if self.steps:
+            self._start = [tf.constant(saved[f"round{i}"]) for i in range(len(self._weights))]
+            set_placement(self._weights, PER_RANK)
+        for index, slot in enumerate(self.variables()):
+            slot.assign(saved.get(f"outer{index}", slot))
+
+    def _checkpoint_tag(self) -> str:
+        outer, fragments = self._sync.outer_optimizer, getattr(self._sync, "fragments", 1)
+        parts = f" of {fragments} fragments" if fragments > 1 else ""
+        return f"{super()._checkpoint_tag()}{parts}" + (f" with {type(outer).__name__}" if outer is not None else "")
