@@ -1,4 +1,4 @@
-"""The engines besides our own TCP: ranks are killed, and the others train on, or others come."""
+"""The backends besides our own TCP: ranks are killed, and the rest continue, or workers join."""
 
 import subprocess
 import sys
@@ -20,7 +20,7 @@ if keras.__version__ < "3":
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,), most=3))
-def test_horovod_is_started_again_among_those_that_are_there():
+def test_horovod_restarts_among_the_remaining_ranks():
     pytest.importorskip("horovod")
     expected = once("long elastic fit", train_long)
     strategy = tfdist.distribute(communicator="horovod")
@@ -34,11 +34,11 @@ def test_horovod_is_started_again_among_those_that_are_there():
 def test_horovod_ends_at_once_where_nobody_is_lost():
     """Its connections were closed under it, and now and then it waited for one of them as long as it can."""
     pytest.importorskip("horovod")
-    control, engine = create_communicator("horovod", is_elastic=True)
+    control, backend = create_communicator("horovod", is_elastic=True)
     for number in range(8):
-        engine.all_reduce([tf.ones(10)], "a")
+        backend.all_reduce([tf.ones(10)], "a")
         begun_s = time.monotonic()
-        engine.members.regroup(number, admits=True)
+        backend.members.regroup(number, admits=True)
         assert time.monotonic() - begun_s < 8
     control.all_gather_array(np.zeros(1))
 
@@ -53,7 +53,7 @@ strategy.is_chief and np.savez("found.npz", *found)
 """
 
 
-def test_mpi_goes_on_among_those_that_are_left(tmp_path):
+def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
     command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "4", sys.executable, "-c", MPI_SCRIPT]
     done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)

@@ -17,15 +17,15 @@ from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.backend import create_elastic_engine
 
 rank, places = int(sys.argv[1]), sys.argv[2].split(",")
-engine = create_elastic_engine(ElasticMesh(rank, places, 20.0))
+backend = create_elastic_engine(ElasticMesh(rank, places, 20.0))
 print("ready", flush=True)
 size = 3
 while size == 3:
     try:
-        size = len(engine.control.all_gather_array(np.ones(1)))
+        size = len(backend.control.all_gather_array(np.ones(1)))
     except ConnectionError:
         try:
-            engine.members.regroup("")
+            backend.members.regroup("")
         except SystemExit:
             size = 0
 print(size, flush=True)
@@ -33,7 +33,7 @@ sys.stdin.read()
 """
 
 
-def test_the_larger_part_goes_on_and_the_other_does_not():
+def test_only_the_majority_of_a_partitioned_network_continues():
     with Lab(2) as lab:
         hosts = [0, 1, 1]
         places = ",".join(f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts))

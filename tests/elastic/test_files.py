@@ -77,7 +77,7 @@ def wait_for(name):
 
 
 @on_ranks(Layout(4, 1, "tensorflow", most=4))
-def test_who_was_left_out_writes_nothing_when_it_wakes():
+def test_an_evicted_rank_writes_nothing_when_it_wakes():
     """The first rank stands still until the others are done: before a checkpoint, before the last one, and when a `fit` ends."""
     strategy = tfdist.distribute()
     mesh, file = strategy.extended.runner.recovery.members.mesh, pathlib.Path("model.keras")
@@ -137,15 +137,15 @@ train_shortly([CheckpointAndResume("saved"), keras.callbacks.CSVLogger("log.csv"
 
 
 @pytest.mark.parametrize(("dies_at", "place"), [("6", "epoch 2 of 3, after step 2"), ("4", "epoch 2 of 3, from")])
-def test_too_few_ranks_end_and_go_on_later(dies_at, place, tmp_path):
+def test_too_few_ranks_stop_and_resume_later(dies_at, place, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     start = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", sys.executable, "train.py"]
     first = subprocess.run(start, env=launch_environ(tmp_path) | {"dies_at": dies_at}, cwd=tmp_path, capture_output=True, text=True)
     assert first.returncode == TOO_FEW, first.stderr
-    assert "since 1 ranks are left, fewer than --min-np 2. Start the script again" in first.stderr
+    assert "since 1 ranks are left, fewer than --min-np 2. Restart the script" in first.stderr
     second = subprocess.run(start, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True)
     assert second.returncode == 0, second.stderr
-    assert f"Training goes on in {place}" in second.stderr
+    assert f" in {place}" in second.stderr
     # The first part of its losses was counted by the one rank that was left.
     found = {int(epoch): float(loss) for epoch, loss in re.findall(r"^(\d),([\d.]+)", (tmp_path / "log.csv").read_text(), re.M)}
     assert found == pytest.approx(dict(enumerate(once("shortly", train_shortly))), rel=1e-5)

@@ -28,7 +28,7 @@ STEPS, EPOCHS = 6, 3
 
 
 class Death(keras.callbacks.Callback):
-    """Kills this rank at its place."""
+    """Kills this rank at its training position."""
 
     def __init__(self, step, place):
         super().__init__()
@@ -98,7 +98,7 @@ def train(death=None):
 
 
 @on_ranks(Layout(7, 1, "tensorflow", lost=tuple(PLACES)))
-def test_who_is_left_trains_as_one_process():
+def test_the_remaining_ranks_match_one_process():
     expected = once("elastic fit", train)
     strategy = tfdist.distribute()
     death = Death(*PLACES.get(strategy.rank, (99, "")))
@@ -117,7 +117,7 @@ def test_who_is_left_trains_as_one_process():
 
 
 @on_ranks(Layout(3, 1, "tensorflow", most=3))
-def test_who_is_done_first_is_not_taken_for_lost():
+def test_a_rank_that_finishes_first_does_not_count_as_lost():
     """Rank 0 sends its last message when a rank has ended that does not wait for it; the third had gone on alone."""
     strategy = tfdist.distribute()
     pids = strategy.extended.group.all_gather_stacked(np.array([os.getpid()])).ravel().tolist()
@@ -207,7 +207,7 @@ class Rows(keras.utils.PyDataset):
 
 
 def train_twice(kind, callbacks=()):
-    """Each time a dataset is read it is shuffled anew, and the script draws between two calls; others join the last but one."""
+    """Each time a dataset is read it is reshuffled, and the script draws between two calls; others join the last but one."""
     keras.utils.set_random_seed(3)
     x, y = some_rows(64)
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=5).batch(16)
@@ -237,17 +237,17 @@ def check_later_fit(kind):
 
 
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
-def test_who_joins_a_later_fit_reads_what_the_others_read():
+def test_a_worker_that_joins_a_later_fit_reads_the_same_data():
     check_later_fit("shuffles itself")
 
 
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
-def test_who_joins_shuffles_data_to_train_and_to_validate_on_as_the_others_do():
+def test_a_joining_worker_shuffles_training_and_validation_data_alike():
     check_later_fit("shares a shuffle")
 
 
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
-def test_who_trains_otherwise_is_not_let_in():
+def test_a_worker_with_other_settings_cannot_join():
     is_joining, refused = JOINING in os.environ, pathlib.Path("refused")
     tfdist.distribute()
     x, y = some_rows(32)
@@ -256,8 +256,9 @@ def test_who_trains_otherwise_is_not_let_in():
     model.fit(x, y, batch_size=16, verbose=0)
     model.compile(keras.optimizers.SGD(0.1 if is_joining else 0.2), "mae" if is_joining else "mse")
     if is_joining:
-        with pytest.raises(tfdist.RankMismatchError, match="as rank 1: loss: 'mse' on rank 0, 'mae' on rank 1. Check"):
+        with pytest.raises(tfdist.RankMismatchError) as caught:
             model.fit(x, y, batch_size=16, epochs=2000, verbose=0)
+        assert caught.value.received == {"differences": "loss: 'mse' on rank 0, 'mae' on rank 1"}
         refused.touch()
         return
 
@@ -288,7 +289,7 @@ def test_the_batch_grows_with_the_ranks():
 
 
 def train_on_whole_batches(callbacks=()):
-    """A loss that compares rows with each other: the number of ranks is built into the step."""
+    """A loss that compares samples with each other: the number of ranks is built into the step."""
     keras.utils.set_random_seed(2)
     x, y = some_rows(64)
 
@@ -302,10 +303,10 @@ def train_on_whole_batches(callbacks=()):
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
-def test_what_knows_the_number_of_ranks_is_built_anew():
+def test_a_step_that_depends_on_the_number_of_ranks_is_retraced():
     expected = once("elastic whole batches", train_on_whole_batches)
     strategy = tfdist.distribute()
     found = train_on_whole_batches([Death(5 if strategy.rank == 1 else 99, "callback")])
-    assert strategy.extended.runner.recovery.traced == 1
+    assert strategy.extended.runner.recovery.num_retraces == 1
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)

@@ -1,1 +1,1 @@
-"""Training that goes on when a rank is gone."""
+"""Elastic training: the job continues when ranks are lost, and workers may join it."""

@@ -1,7 +1,6 @@
-"""Arrays of the host, between ranks of which one may be gone."""
+"""The control plane of an elastic job."""
 
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 
@@ -11,7 +10,7 @@ from tfdist.elastic.retry import Operation, Retrier
 
 
 class PlaceholderControlPlane(LocalControlPlane):
-    """What a guest has in place of the others until it is let in: one rank before it that says the same."""
+    """Stands in for the job until a worker has joined it: a rank 0 that always agrees."""
 
     rank, size = 1, 2
 
@@ -20,16 +19,16 @@ class PlaceholderControlPlane(LocalControlPlane):
 
 
 class ElasticControlPlane(ControlPlane):
-    """Exchanges again, among those that are left, what a rank that is gone has interrupted.
+    """Retries a collective among the remaining ranks when one is lost in it.
 
     Attributes:
-        plain: The same control.
-        attempts: Begins anything again; None until the strategy is made.
+        plain: The control plane that it wraps.
+        retrier: None until the strategy is created.
     """
 
     def __init__(self, control: ControlPlane) -> None:
         self.plain = control
-        self.attempts: Retrier | None = None
+        self.retrier: Retrier | None = None
 
     @property
     def rank(self) -> int:  # type: ignore[override]
@@ -40,21 +39,21 @@ class ElasticControlPlane(ControlPlane):
         return self.plain.size
 
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
-        return self._exchange(lambda: self.plain.all_gather_array(array))
+        return self._retried(lambda: self.plain.all_gather_array(array))
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
-        return self._exchange(lambda: self.plain.all_reduce_array(array))
+        return self._retried(lambda: self.plain.all_reduce_array(array))
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         def broadcast() -> np.ndarray:
             received = self.plain.broadcast_array(array, root)
-            self.plain.all_gather_array(np.zeros(1, np.int8))  # or the root could be two exchanges ahead
+            self.plain.all_gather_array(np.zeros(1, np.int8))  # or the root could be two collectives ahead
             return received
 
-        return self._exchange(broadcast)
+        return self._retried(broadcast)
 
     def late_ranks(self) -> list[int]:
         return self.plain.late_ranks()
 
-    def _exchange(self, exchange: Callable[[], Any]) -> Any:
-        return exchange() if self.attempts is None else self.attempts.run(Operation(exchange))
+    def _retried(self, collective: Callable[[], np.ndarray]) -> np.ndarray:
+        return collective() if self.retrier is None else self.retrier.run(Operation(collective))

@@ -1,119 +1,128 @@
-"""Where a `fit` is, for those who join it."""
+"""The callbacks by which a worker joins a running `fit`."""
 
-from typing import Any
+from __future__ import annotations
 
-from tfdist._compat.calls import within
+from typing import Any, TYPE_CHECKING
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
 from tfdist._compat.layers import finalize_layers
 from tfdist._compat.variables import training_variables_of
+from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.store import Snapshot
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.runner import runner_of
 
+if TYPE_CHECKING:
+    from tfdist.elastic.recovery import ElasticRecovery
+
 
 class JoinCallback(keras.callbacks.Callback):
-    """Tells guests where a `fit` is; on a guest, joins the others there.
+    """The first callback: tracks the training position, and on a joining worker resumes from that of the job.
 
     ```
-    guest     builds the model, and does a step alone, which traces it       the others train
-    all       a step ends; the guest gets variables, and the place
-    guest     reads the data up to there                                     the others wait
+    worker    builds the model, and runs one step alone to trace it          the job trains
+    all       a step ends; the worker receives variables and the position
+    worker    reads the data up to that position                             the job waits
     all       the next step
     ```
     """
 
-    def __init__(self, elasticity: Any) -> None:
+    _call: Call
+
+    def __init__(self, recovery: ElasticRecovery) -> None:
         super().__init__()
-        self._elasticity = elasticity
-        self._call: Any = None
+        self._recovery = recovery
         self._epoch = self._batch = self._validated = 0
         self._stage = ""
-        self._told: Any = None
-        self._values: Any = None
+        self._received: dict[str, Any] = {}
+        self._values: Snapshot = []
 
     @property
     def has_just_joined(self) -> bool:
-        """Whether this is a guest that has joined the others, and has not begun a step with them."""
-        return self._told is not None
+        return bool(self._received)
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._call = running_fit()
 
-    def enter(self) -> None:
-        """Joins the others, if this is a guest; called when all callbacks know that training begins."""
-        if not self._elasticity.is_joining or self._elasticity.skips:
+    def join(self) -> None:
+        """Joins the job, on a joining worker; called after all `on_train_begin`."""
+        if not self._recovery.is_joining or self._recovery.skips_fit:
             return
         random = random_state()
         with self.model.distribute_strategy.scope():
             build_optimizer(self.model)
         self._call.epochs.try_step(self.model)
         runner_of(self.model.distribute_strategy).sync.join(self.model)
-        self._elasticity.enter()
-        set_random_state(random)  # by which the others have shuffled, if they do so when an epoch ends
-        self._go_on(self._place(), self._told["validated"])
+        self._recovery.join()
+        set_random_state(random)  # the job may have shuffled with it at the end of each epoch
+        self._resume(TrainingPosition(**self._received["place"]), self._received["validated"])
 
-    def _go_on(self, place: TrainingPosition, validated: int) -> None:
-        """Begins at a place, with data that are shuffled as often as they were for the others."""
-        self._call.epochs.go_on(self.model, place)
-        self._elasticity.replay_iterations(self._call.arguments.get("validation_data"), validated)
+    def _resume(self, position: TrainingPosition, validated: int) -> None:
+        """Resumes at a position, with the data reshuffled as often as the job's."""
+        self._call.epochs.go_on(self.model, position)
+        replay_iterations(self._call.arguments.get("validation_data"), validated)
 
     def _times_validated(self) -> int:
-        return self._elasticity.iteration_count(self._call.arguments.get("validation_data"))
+        return iteration_count(self._call.arguments.get("validation_data"))
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch, self._stage = epoch, "epoch begins"
-        self._validated = self._times_validated()  # before this epoch's data, which may be of the same shuffle
+        self._validated = self._times_validated()  # before this epoch's data, which may share its shuffle
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._batch, self._stage = batch, "step"
-        if self._told is not None:
-            skip_to(self._place())
-            # By these, callbacks see that they need not save or measure now: the others have done so.
-            callback_states.restore_numbers(fit_callbacks(), self._told["numbers"])
+        if self._received:
+            skip_to(TrainingPosition(**self._received["place"]))
+            # These counters tell callbacks not to save or measure now, as the job already has.
+            callback_states.restore_numbers(fit_callbacks(), self._received["numbers"])
 
-    def arrive(self) -> None:
-        """Begins the first step of a guest; called when all callbacks know that it begins."""
-        if self._told is not None:
-            # They have changed again what they had changed on the others.
-            self._take_over()
-            callback_states.restore_numbers(fit_callbacks(), self._told["numbers"])
-            self._told = self._values = None
+    def begin_first_step(self) -> None:
+        """Starts the first step of a worker that has joined; called after all `on_train_batch_begin`."""
+        if self._received:
+            # Callbacks have just repeated changes that the received state already had.
+            self._apply_received()
+            callback_states.restore_numbers(fit_callbacks(), self._received["numbers"])
+            self._received, self._values = {}, []
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._stage = "epoch is over" if batch + 1 == self.params.get("steps") else "between steps"
 
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._stage = "epoch is over"
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         ended = TrainingPosition(self._epoch + 1, 0, self._call.epochs.iterators_made(), 0)
-        self._elasticity.settle((ended, self._times_validated()), self._go_on)
+        self._recovery.share_fit_end((ended, self._times_validated()), self._resume)
         clear_resume_epoch(self.model)
-        self._elasticity.end_fit()
+        self._recovery.end_fit()
 
-    def variables(self) -> list[Any]:
-        """Those that a guest gets."""
+    def variables(self) -> list[tf.Variable]:
+        """The variables that a joining worker receives."""
         return [*training_variables_of(self.model), *runner_of(self.model.distribute_strategy).sync.variables()]
 
-    def tell(self) -> dict[str, Any]:
-        """What a guest must know besides."""
-        place = self._call.epochs.place_within(self._epoch, self._batch)
+    def job_state(self) -> dict[str, object]:
+        """The rest of the state that it receives."""
+        position = self._call.epochs.place_within(self._epoch, self._batch)
         callbacks = fit_callbacks()
         states = {"callbacks": callback_states.collect(callbacks), "numbers": callback_states.collect_numbers(callbacks)}
-        return {**states, "place": place._asdict(), "validated": self._validated, "random": random_state()}
+        return {**states, "place": position._asdict(), "validated": self._validated, "random": random_state()}
 
     def save(self) -> bool:
-        """Lets callbacks write a checkpoint of where training is; returns whether one did."""
-        place = self._place_now()
+        """Asks the callbacks for a checkpoint of the current position; returns whether one was written."""
+        position = self._current_position()
         with within(self._call):
             savers = [callback for callback in fit_callbacks() if hasattr(callback, "save_now")]
-            return place is not None and any([callback.save_now(place) for callback in savers])
+            return position is not None and any([callback.save_now(position) for callback in savers])
 
-    def _place_now(self) -> TrainingPosition | None:
-        """Where another start could go on; None between two steps, where the last checkpoint has to do."""
+    def _current_position(self) -> TrainingPosition | None:
+        """The position from which a restart could resume; None between steps, where the last checkpoint must do."""
         epochs = self._call.epochs
         if self._stage == "step":
             return epochs.place_within(self._epoch, self._batch)
@@ -122,30 +131,27 @@ class JoinCallback(keras.callbacks.Callback):
         is_over = self._stage == "epoch is over"
         return epochs.place_between(self._epoch + is_over, has_begun=not is_over)
 
-    def hear(self, told: dict[str, Any]) -> None:
-        """Keeps that, on a guest, until the step begins at which it joins."""
-        self._told, self._values = told, self._elasticity.state.snapshot()
-        self._take_over()
-        self._elasticity.traced += finalize_layers(self.model)
+    def load_job_state(self, state: dict[str, Any]) -> None:
+        """Applies the job's state, and keeps it until the first step starts."""
+        self._received, self._values = state, runner_of(self.model.distribute_strategy).state.snapshot()
+        self._apply_received()
+        self._recovery.num_retraces += finalize_layers(self.model)
 
-    def _place(self) -> TrainingPosition:
-        return TrainingPosition(**self._told["place"]) if self._told else TrainingPosition(0, 0, 0, 0)
-
-    def _take_over(self) -> None:
-        self._elasticity.state.restore(self._values)
-        callback_states.restore(fit_callbacks(), self._told["callbacks"])
-        set_random_state(self._told["random"])
+    def _apply_received(self) -> None:
+        runner_of(self.model.distribute_strategy).state.restore(self._values)
+        callback_states.restore(fit_callbacks(), self._received["callbacks"])
+        set_random_state(self._received["random"])
 
 
-class AfterAll(keras.callbacks.Callback):
-    """The last of the callbacks, by which a guest joins; `admission` is the first of them."""
+class LastJoinCallback(keras.callbacks.Callback):
+    """The last callback, which runs the parts of `JoinCallback` that must follow all other callbacks."""
 
-    def __init__(self, admission: JoinCallback) -> None:
+    def __init__(self, first: JoinCallback) -> None:
         super().__init__()
-        self._admission = admission
+        self._first = first
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        self._admission.enter()
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
+        self._first.join()
 
-    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        self._admission.arrive()
+    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
+        self._first.begin_first_step()

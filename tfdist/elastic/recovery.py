@@ -1,4 +1,4 @@
-"""A strategy whose ranks may become fewer, and more, while it trains."""
+"""The recovery component of elastic training."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import pickle
 import secrets
 import sys
 from collections.abc import Callable
-from typing import Any, TYPE_CHECKING
+from typing import cast, TYPE_CHECKING
 
 import numpy as np
+import tensorflow as tf
 
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
@@ -24,13 +25,16 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.reducers.background import BackgroundReducer
+from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.selection import Planner
 from tfdist.compatibility import Feature, Features
-from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
-from tfdist.elastic.replay import wrap_steps
+from tfdist.elastic.control_plane import ElasticControlPlane
+from tfdist.elastic.replay import ReplayableStep
 from tfdist.elastic.retry import Operation, Retrier
-from tfdist.errors import RankMismatchError
+from tfdist.errors import RankMismatchError, UsageError
 from tfdist.integration.optimizers.adoption import keep_old_values
 from tfdist.state.seeds import seeds_now, use_seeds
 from tfdist.state.store import Snapshot, StateStore
@@ -44,60 +48,58 @@ _log = logging.getLogger(__name__)
 
 
 class ElasticRecovery(Recovery):
-    """Lets the ranks that are left go on with the step in which one was lost, and others join them.
+    """Replays the step in which a rank was lost among the remaining ranks, and lets workers join; the `Job` of its `Retrier`.
 
     Attributes:
-        members: Who is there.
-        traced: How often graphs had to be built anew, since the numbers of ranks were in them.
-        skips: Whether the `fit` that begins is over for the others.
-        has_trained: Whether the last `fit` has come to its end.
+        num_retraces: How often step functions had to be traced again, since they had the number of ranks as a constant.
+        skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
     """
 
     is_elastic = True
-    # For `JoinCallback`, which knows Keras only.
-    iteration_count, replay_iterations = staticmethod(iteration_count), staticmethod(replay_iterations)
 
     def __init__(
         self,
         communicator: Communicator,
-        control: Any,
+        control: ControlPlane,
         runner: StepRunner,
         coordinator: Coordinator,
-        exact_reducer: Any,
+        exact_reducer: BucketReducer,
         algorithm: str,
     ) -> None:
-        self._group, self.state, self._coordinator, self._sum = runner.group, runner.state, coordinator, exact_reducer
-        self._runner, self._communicator, self._elastic_control = runner, communicator, control
-        self.members: Any = communicator.backend.members
-        # An engine without a transport sums by itself.
+        self._runner, self._group, self._state, self._coordinator = runner, runner.group, runner.state, coordinator
+        self._control, self._elastic_control = communicator.control, cast(ElasticControlPlane, control)
+        self.members, self._reducer = cast(Membership, communicator.backend.members), cast(BackgroundReducer, exact_reducer)
+        # A backend without a transport has its own all-reduce.
         self._planner = Planner(communicator, algorithm) if communicator.backend.transport is not None else None
-        self._take_over: Callable[[ControlPlane], None] = lambda control: None
-        self._known: dict[str, str] = {}  # what guests may ask for before they join
-        self._place: JoinCallback | None = None
-        self._joins = self.skips = self._has_begun = self.has_trained = False
-        self.traced = self._fits = self._prepared = self._prepared_by_others = 0
-        self.attempts = control.attempts = Retrier(communicator.control, self.members, self)
-        coordinator.has_join_request = lambda: self.members.mesh.guests.answer(self._known)
+        self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
+        self._published: dict[str, str] = {}  # what workers may ask for before they join
+        self._callback: JoinCallback | None = None
+        self._awaits_state = self.skips_fit = self._has_stepped = self._has_trained = False
+        self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
+        self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
+        coordinator.has_join_request = lambda: self.members.mesh.guests.answer(self._published)
         if self.is_joining:
-            runner.group.first_random_stream = secrets.randbits(20)  # the others keep theirs
+            runner.group.first_random_stream = secrets.randbits(20)  # the other ranks keep theirs
         if self.is_joining and self._planner is not None:
-            exact_reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
+            self._reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
         keep_old_values()
         atexit.register(self._exit)
-        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child does not speak for this rank
+        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child process is not this rank
 
-    def repeat(self, step: Callable[[], Any], model: Any, *, trains: bool) -> Any:
-        """Does a step of a model with all ranks, or again with those that are left."""
-        self._has_begun |= trains
+    def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
+        """Runs a step of a model, and replays it if a rank is lost in it."""
+        self._has_stepped |= trains
         pending = self._runner.sync.pending_steps if trains else None
         if pending is None:
-            return self.attempts.run(_StepAttempt(step, self.state, lambda: training_variables_of(model), admits=trains))
-        if not pending:  # only now have all the same weights, for others to join them
-            self.attempts.run(_StepAttempt(lambda: None, self.state, lambda: training_variables_of(model), admits=True))
+            return self._retrier.run(_Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
+        if not pending:  # workers can join only while all ranks have the same weights
+            self._retrier.run(_Transaction(lambda: None, self._state, lambda: training_variables_of(model), allows_join=True))
         return step()
 
     def wrap_steps(self, model: keras.Model) -> None:
-        wrap_steps(model, self)
+        for name in ("train_function", "test_function", "predict_function"):
+            if not isinstance(getattr(model, name, None), ReplayableStep | None):
+                setattr(model, name, ReplayableStep(model, name, self))
 
     @property
     def features(self) -> Features:
@@ -105,31 +107,29 @@ class ElasticRecovery(Recovery):
 
     @property
     def num_committed(self) -> int:
-        return self.attempts.finished
+        return self._retrier.num_committed
 
     def counters(self) -> dict[str, float]:
-        return {"ranks": float(self._group.active_world.size), "regroup_s": self.attempts.reconfigure_s}
+        return {"ranks": float(self._group.active_world.size), "regroup_s": self._retrier.reconfigure_s}
 
     def exit_if_evicted(self) -> None:
         self.members.exit_if_evicted()
 
-    def commit(self, operation: Callable[[], None], variables: Callable[[], list[Any]]) -> None:
-        self.attempts.run(_StepAttempt(operation, self.state, variables))
+    def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
+        self._retrier.run(_Transaction(operation, self._state, variables, allows_join=False))
 
-    # To join -----------------------------------------------------------------------------------------------------------------
+    # Joining -----------------------------------------------------------------------------------------------------------------
 
     @property
     def is_joining(self) -> bool:
-        """Whether this process has not joined the others yet."""
-        return bool(self.members.is_joining)
+        return self.members.is_joining
 
     @property
     def has_just_joined(self) -> bool:
-        """Whether this process has joined the others, and has not done a step with them."""
-        return self._place is not None and self._place.has_just_joined
+        return self._callback is not None and self._callback.has_just_joined
 
     def _ask(self, name: str) -> bytes:
-        """What the others know under a name."""
+        """Fetches what the job has published under a name."""
         try:
             return bytes.fromhex(self.members.mesh.ask(name))
         except ConnectionError as error:
@@ -137,119 +137,115 @@ class ElasticRecovery(Recovery):
             raise SystemExit(NOBODY_LEFT) from error
 
     def share_start(self) -> None:
-        """Lets guests begin their script with the random numbers of the others."""
+        """Publishes the initial seeds, or on a joining worker adopts them."""
         if self.is_joining:
             use_seeds(self._ask("start"))
-        self._known["start"] = seeds_now().hex()
+        self._published["start"] = seeds_now().hex()
 
-    def enter(self) -> None:
-        """Joins the others."""
-        self._joins, self._elastic_control.plain = True, self._communicator.control
-        self.attempts.enter()
-        self._joins = False
+    def join(self) -> None:
+        """Joins the running job."""
+        self._awaits_state, self._elastic_control.plain = True, self._control
+        self._retrier.join()
+        self._awaits_state = False
         if os.environ.get(JOINED):
             pathlib.Path(os.environ[JOINED]).touch()
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
-        """Refuses, on a guest, to train otherwise than the others do in this `fit`; else keeps the settings for guests."""
-        name, text = f"settings of fit {self._fits}", json.dumps(settings(), sort_keys=True, default=str)
-        if self.is_joining and not self.skips:
-            different = differences([json.loads(self._ask(name)), json.loads(text)])
-            if different:
-                raise RankMismatchError(
-                    "Who joins must train as the others do, or their weights drift apart. Received, with this process as rank 1: "
-                    f"{'; '.join(different)}. Check that every host has the same script and packages."
-                )
-        self._known[name] = sys.intern(text.encode().hex())  # mostly that of the `fit` before
+        name, text = f"settings of fit {self._num_fits}", json.dumps(settings(), sort_keys=True, default=str)
+        if self.is_joining and not self.skips_fit:
+            if different := differences([json.loads(self._ask(name)), json.loads(text)]):
+                message = "This joining worker (as rank 1) trains differently from the job: use the same script and packages."
+                raise RankMismatchError(message, differences="; ".join(different))
+        self._published[name] = sys.intern(text.encode().hex())  # usually the same as in the previous `fit`
 
     def is_prepared(self) -> bool:
-        """Counts the datasets of a `fit`; says whether the others have prepared this one before this rank joined them."""
         self._prepared += 1
         return self._prepared <= self._prepared_by_others
 
-    def wrap_callbacks(self, callbacks: list[Any], on_reconfigure: Callable[[ControlPlane], None]) -> list[Any]:
-        """The callbacks of the `fit` that begins, with two by which guests join it; `on_reconfigure` is called when ranks are others."""
-        from tfdist.elastic.join import AfterAll, JoinCallback  # they subclass Keras: see `_compat/keras_version.py`
+    def wrap_callbacks(
+        self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
+    ) -> list[keras.callbacks.Callback]:
+        from tfdist.elastic.join import JoinCallback, LastJoinCallback  # they subclass Keras: see `_compat/keras_version.py`
 
-        self._place, self._take_over = JoinCallback(self), on_reconfigure
-        return [self._place, *callbacks, AfterAll(self._place)]
+        self._callback, self._on_reconfigure = JoinCallback(self), on_reconfigure
+        return [self._callback, *callbacks, LastJoinCallback(self._callback)]
 
-    def settle(self, place: tuple[Any, ...] = (), go_on: Callable[..., None] = lambda *place: None) -> None:
-        """Keeps for guests where a `fit` has ended; one that has left it out goes on from there."""
-        name = f"end of fit {self._fits}"
-        if not self.skips:
-            self._known.setdefault(name, pickle.dumps((place, seeds_now())).hex())
+    def share_fit_end(self, position: tuple[object, ...] = (), resume: Callable[..., None] = lambda *position: None) -> None:
+        """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
+        name = f"end of fit {self._num_fits}"
+        if not self.skips_fit:
+            self._published.setdefault(name, pickle.dumps((position, seeds_now())).hex())
             return
-        self._known[name] = self._ask(name).hex()
-        place, seeds = pickle.loads(bytes.fromhex(self._known[name]))
-        if place:
-            go_on(*place)
-        use_seeds(seeds)  # after it: a user may shuffle when an epoch ends
+        self._published[name] = self._ask(name).hex()
+        position, seeds = pickle.loads(bytes.fromhex(self._published[name]))
+        if position:
+            resume(*position)
+        use_seeds(seeds)  # last, since a user may shuffle when an epoch ends
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
-        self.has_trained = False
+        self._has_trained = False
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        if completed:  # what the others had sent before they continued may have let it finish
+        if completed:  # an evicted rank may have finished on messages that were sent before
             self.exit_if_evicted()
-        self.has_trained = completed
+        self._has_trained = completed
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
-        """Counts anew. A guest leaves out what is over for the others, and draws the random numbers that they have drawn."""
-        self.settle()  # if an error has ended the one before
-        self._fits += 1
-        self._has_begun, self._place = False, None
+        """Publishes the number and seeds of this `fit`. A joining worker adopts the seeds, or skips a finished `fit`."""
+        self.share_fit_end()  # if an error has ended the previous one
+        self._num_fits += 1
+        self._has_stepped, self._callback = False, None
         self.end_fit()
         if self.is_joining:
             number, seeds = pickle.loads(self._ask("fit"))
-            self.skips = number > self._fits
-            if not self.skips:
+            self.skips_fit = number > self._num_fits
+            if not self.skips_fit:
                 use_seeds(seeds)
         self._end_if_too_few()
-        self._known["fit"] = pickle.dumps((self._fits, seeds_now())).hex()
-        if self.skips:
+        self._published["fit"] = pickle.dumps((self._num_fits, seeds_now())).hex()
+        if self.skips_fit:
             arguments["epochs"] = arguments.get("initial_epoch", 0)
 
     def end_fit(self) -> None:
-        """Forgets what the ranks have prepared for a `fit`."""
+        """Resets the count of prepared datasets."""
         self._prepared = self._prepared_by_others = 0
-        self.skips = False
+        self.skips_fit = False
 
-    # What changes with the ranks ---------------------------------------------------------------------------------------------
+    # The hooks of the retrier ------------------------------------------------------------------------------------------------
 
     def is_active(self) -> bool:
-        # Before, a rank may have read what the others do not know yet.
-        return is_running() and self._has_begun
+        # Before the first step, a rank may have loaded state that the others do not have yet.
+        return is_running() and self._has_stepped
 
     def has_join_requests(self) -> bool:
         return self._coordinator.has_join_requests
 
     def stop(self) -> None:
         if self._planner is not None:
-            self._sum.stop()
+            self._reducer.stop()
 
-    def go_on(self) -> None:
-        control = self._communicator.control
+    def reconfigure(self) -> None:
+        control = self._control
         hosts, devices = control.all_gather_host_names(), control.all_gather_array(np.array([self._group.active_world.num_local]))
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
-        self.traced += self._group.has_constants
+        self.num_retraces += self._group.has_constants
         self._group.has_constants = False
         if self._planner is not None:
-            # Those who have joined have not measured it.
+            # Joining workers have not measured the network.
             self._planner.network = pickle.loads(control.broadcast_bytes(pickle.dumps(self._planner.network)))
-            self._sum.reconfigure(self._planner.all_reduce_for(topology))
-        self.state.redistribute_metrics()
-        self._take_over(control)  # also after the `fit`: the rank that was lost may have been at its last checkpoint
+            self._reducer.reconfigure(self._planner.all_reduce_for(topology))
+        self._state.redistribute_metrics()
+        self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
         self._end_if_too_few()
 
     def _exit(self) -> None:
-        """Takes leave; or says by the code that this process has failed where nobody can go on without it, or without another."""
-        saves = self.has_trained and self._group.rank == 0  # the model, which the others know nothing of
+        """Leaves the group at exit; or reports by the exit code a failure that the job cannot recover from."""
+        saves = self._has_trained and self._group.rank == 0  # the script saves the model, which the other ranks cannot see
         if saves and os.environ.get(SAVES):
             pathlib.Path(os.environ[SAVES]).touch()
-        if not self._coordinator.has_failed and (self.has_trained or not self._fits):  # within a `fit`, it is lost
+        if not self._coordinator.has_failed and (self._has_trained or not self._num_fits):  # within a `fit` it counts as lost
             self.members.mesh.leave_group()
         elif self._coordinator.has_failed and (self.members.mesh.is_broken or saves):
             sys.stdout.flush()
@@ -257,67 +253,64 @@ class ElasticRecovery(Recovery):
             os._exit(FAILED_AFTER if saves else TOO_FEW)
 
     def _end_if_too_few(self) -> None:
-        """Ends the job, saved where the user saves checkpoints; what comes after a `fit`, fewer may finish."""
-        if self.has_trained or self.is_joining or self._group.size >= (min_ranks() or 1):
+        """Ends the job below `--min-np`, with a checkpoint if possible; the code after a `fit` may run on fewer ranks."""
+        if self._has_trained or self.is_joining or self._group.size >= (min_ranks() or 1):
             return
-        saved = self._place is not None and self._place.save()
+        saved = self._callback is not None and self._callback.save()
         _log.error(
             "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._group.size, min_ranks(),
-            "Start the script again: it goes on from here." if saved else "Within a `fit`, CheckpointAndResume would save it.",
+            "Restart the script to resume from here." if saved else "Within a `fit`, CheckpointAndResume would save it.",
         )  # fmt: skip
         raise SystemExit(TOO_FEW)
 
-    def greet(self) -> None:
-        control = self._communicator.control
-        if self._place is None:
-            raise RuntimeError("Others can join a `fit` only.")
-        news = pickle.dumps((self._fits, self._prepared, self._place.tell() if control.rank == 0 else None))
-        fits, self._prepared_by_others, told = pickle.loads(control.broadcast_bytes(news))
-        if fits != self._fits:
-            _log.error("The others have begun another `fit` meanwhile: this process comes too late.")
+    def transfer_state(self) -> None:
+        control, callback = self._control, self._callback
+        if callback is None:
+            raise UsageError("Workers can join only during `fit`.")
+        message = pickle.dumps((self._num_fits, self._prepared, callback.job_state() if control.rank == 0 else None))
+        num_fits, self._prepared_by_others, state = pickle.loads(control.broadcast_bytes(message))
+        if num_fits != self._num_fits:
+            _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
-        variables = self._place.variables()
-        if self._joins:
-            self.state.receive(variables, control, 0)
-            self._place.hear(told)
+        variables = callback.variables()
+        if self._awaits_state:
+            self._state.receive(variables, control, 0)
+            callback.load_job_state(state)
         else:
-            self.state.send(variables, self.state.values_of(variables), control, 0)
+            self._state.send(variables, self._state.values_of(variables), control, 0)
 
 
-class _StepAttempt(Operation):
-    """A step that ranks do together, for a batch that is at hand; what it has changed of the state can be undone.
-
-    The variables are those of the model and its optimizers, the same on all ranks.
-    """
+class _Transaction(Operation[object]):
+    """An operation that changes replicated variables, such as a step, and is rolled back from a snapshot."""
 
     def __init__(
-        self, step: Callable[[], Any], state: StateStore, variables: Callable[[], list[Any]], *, admits: bool = False
+        self, step: Callable[[], object], state: StateStore, variables: Callable[[], list[tf.Variable]], *, allows_join: bool
     ) -> None:
-        self._step, self._state, self._variables, self.admits = step, state, variables, admits
+        self._step, self._state, self._variables, self.allows_join = step, state, variables, allows_join
         self._before: Snapshot = state.snapshot()
-        self._after: list[Any] = []
+        self._after: list[tf.Tensor] = []
 
-    def do(self) -> Any:
+    def run(self) -> object:
         result = self._step()
-        self._before = []  # what is held must be copied by the next step
-        # Who has not finished it will need them as they are now: callbacks change them on all ranks alike.
+        self._before = []  # the next step would have to copy whatever is still referenced
+        # A rank that is behind needs the values as they are now, before callbacks change them on all ranks alike.
         self._after = self._state.values_of(self._variables())
         return result
 
     def undo(self) -> None:
         self._state.restore(self._before)
 
-    def tell(self, result: Any, control: ControlPlane, root: int) -> None:
+    def send(self, result: object, control: ControlPlane, root: int) -> None:
         self._state.send(self._variables(), self._after, control, root)
-        super().tell(result, control, root)
+        super().send(result, control, root)
 
-    def hear(self, control: ControlPlane, root: int) -> Any:
+    def receive(self, control: ControlPlane, root: int) -> object:
         self._state.receive(self._variables(), control, root)
-        self._after = self._state.values_of(self._variables())  # the root may be lost before it has told all
-        return super().hear(control, root)
+        self._after = self._state.values_of(self._variables())  # the root may be lost before all ranks have received them
+        return super().receive(control, root)
 
 
 def min_ranks() -> int | None:
-    """With fewer ranks, training ends; None if `tfdist run` was not told."""
+    """The value of `tfdist run --min-np`; None if it was not given."""
     text = os.environ.get(MIN_RANKS)
     return int(text) if text else None

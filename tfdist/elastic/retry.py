@@ -1,156 +1,158 @@
-"""What ranks do together, done again where one of them is gone in the midst of it."""
+"""Retries a collective operation among the remaining ranks when one is lost in it."""
 
 import logging
 import pickle
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import cast, Generic, Protocol, TypeVar
 
 import numpy as np
 
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.membership import Membership
 
 _log = logging.getLogger(__name__)
+_MAX_RETRIES = 3
+_Result = TypeVar("_Result")
+_Reports = list[tuple[int, int | None]]  # each rank with its number of committed operations; None for a joining worker
 
-_TRIES = 3
 
-
-class Operation:
-    """Something that all ranks do together, which each of them finishes whole or not at all.
+class Operation(Generic[_Result]):
+    """A collective operation, which each rank finishes entirely or not at all.
 
     Args:
-        do: Does it. Unless a subclass says otherwise, it changes nothing on any rank, and gives the same result to all.
+        run: Runs it. Unless a subclass overrides the methods, it must change no state and return the same on all ranks.
 
     Attributes:
-        admits: Whether others may join before it.
+        allows_join: Whether workers may join before it.
     """
 
-    admits = False
+    allows_join = False
 
-    def __init__(self, do: Callable[[], Any]) -> None:
-        self.do = do
+    def __init__(self, run: Callable[[], _Result]) -> None:
+        self.run = run
 
     def undo(self) -> None:
-        """Goes back to where it began, any number of times; `do` has failed."""
+        """Rolls back a failed `run`; may be called repeatedly."""
 
-    def tell(self, result: Any, control: ControlPlane, root: int) -> None:
-        """Called on ranks that have finished it: `root` gives the others what came out, as it was then."""
+    def send(self, result: object, control: ControlPlane, root: int) -> None:
+        """Called on the ranks that have finished it: `root` broadcasts the outcome as it was then."""
         control.broadcast_bytes(pickle.dumps(result), root)
 
-    def hear(self, control: ControlPlane, root: int) -> Any:
-        """Called meanwhile on ranks that have not; returns the result."""
+    def receive(self, control: ControlPlane, root: int) -> object:
+        """Called meanwhile on the other ranks; returns the result."""
         return pickle.loads(control.broadcast_bytes(b"", root))
 
 
+class Job(Protocol):
+    """The hooks by which a `Retrier` reconfigures everything else."""
+
+    def is_active(self) -> bool:
+        """Whether operations are retried now; otherwise a lost rank ends the job."""
+
+    def has_join_requests(self) -> bool:
+        """Whether workers wait to join; the same on all ranks."""
+
+    def stop(self) -> None:
+        """Stops all communication, before the group is reconfigured."""
+
+    def reconfigure(self) -> None:
+        """Adapts to the new ranks."""
+
+    def transfer_state(self) -> None:
+        """Sends the state of rank 0 to the workers that have joined; called on all ranks."""
+
+
 class Retrier:
-    """Lets the ranks that are left go on where one is gone.
+    """Runs operations so that they survive the loss of a rank, and admits joining workers before some of them.
 
     ```
-    a rank can finish attempt n only when all have begun it, so when one is gone, each of the others has
-    finished n - 1    all of them: they undo what they have done of n, and do it again without the one that is gone
-    finished n        some of them: they tell the others what came out of n, and all go on with n + 1
-    ```
-
-    Before some attempts, others may join, who are told what the first rank knows.
-
-    Args:
-        control: Reaches the other ranks.
-        members: Regroups them.
-        job: What else changes with the ranks.
-
-    ```
-    job.is_active()     whether attempts are made now; else a rank that is gone ends the job
-    job.has_join_requests()    whether others want to join; the same on all ranks
-    job.stop()          called before all regroup: nothing may be sent any more
-    job.go_on()         called when other ranks are there
-    job.greet()         lets those who have joined know what rank 0 knows; called on all ranks
+    a rank can finish operation n only after all have started it, so when one is lost, the others have committed
+    n - 1, all of them     they undo their part of n, and run it again without the lost rank
+    n, some of them        these send the outcome of n to the rest, and all continue with n + 1
     ```
 
     Attributes:
-        finished: How many attempts this rank has finished; None for a guest that has not heard it yet.
-        reconfigure_s: How long it has taken in all to go on when ranks were lost, or came.
+        num_committed: How many operations this rank has finished.
+        reconfigure_s: The total time spent on reconfigurations.
     """
 
-    def __init__(self, control: ControlPlane, members: Any, job: Any) -> None:
+    def __init__(self, control: ControlPlane, members: Membership, job: Job) -> None:
         self._control, self._members, self._job = control, members, job
-        self.finished: Any = 0
-        self.reconfigure_s, self._is_running = 0.0, False
+        self.num_committed, self.reconfigure_s = 0, 0.0
+        self._is_running = self._lacks_state = False
         self._ranks = set(range(control.size))
-        self._last: tuple[Operation, Any] = (Operation(lambda: None), None)
+        self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(None, control, root)
 
-    def run(self, attempt: Operation) -> Any:
-        """Does something with all ranks, or with those that are left; what it does in turn is a part of it."""
+    def run(self, operation: Operation[_Result]) -> _Result:
+        """Runs an operation on all ranks that remain; operations nested in it are part of it."""
         if self._is_running or not self._job.is_active():
-            return attempt.do()
+            return operation.run()
         self._is_running = True
         try:
-            result = self._run(attempt)
+            result = self._run(operation)
         finally:
             self._is_running = False
-        self.finished, self._last = self.finished + 1, (attempt, result)
+        self.num_committed += 1
+        self._send_last = lambda root: operation.send(result, self._control, root)
         return result
 
-    def enter(self) -> None:
-        """Joins the others, as a guest."""
-        self.finished, self._is_running = None, True
+    def join(self) -> None:
+        """Joins a running job."""
+        self._lacks_state = self._is_running = True
         try:
-            self._regroup(Operation(lambda: None), self._members.enter())
+            self._reconfigure(Operation(lambda: None), self._members.enter())
         finally:
             self._is_running = False
 
-    def _run(self, attempt: Operation) -> Any:
-        is_done, result = False, None
-        if attempt.admits and self._job.has_join_requests():
-            is_done, result = self._regroup(attempt, admits=True)
-        in_vain = 0
+    def _run(self, operation: Operation[_Result]) -> _Result:
+        is_done, result, retries = False, None, 0
+        if operation.allows_join and self._job.has_join_requests():
+            is_done, result = self._reconfigure(operation, admits=True)
         while not is_done:
             ranks = self._ranks
             try:
-                return attempt.do()
+                return operation.run()
             except Exception as error:
-                # What fails again and again though all are there has another cause.
-                if not self._members.are_missed(error) or in_vain == _TRIES:
+                # Repeated failures with the same ranks have another cause.
+                if not self._members.are_missed(error) or retries == _MAX_RETRIES:
                     raise
-            is_done, result = self._regroup(attempt)
-            in_vain = in_vain + 1 if ranks == self._ranks else 0
-        return result
+            is_done, result = self._reconfigure(operation)
+            retries = retries + 1 if ranks == self._ranks else 0
+        return cast(_Result, result)
 
-    def _regroup(self, attempt: Operation, said: Any = None, *, admits: bool = False) -> tuple[bool, Any]:
-        """Whether this rank was behind, and the attempt's result if it was; `said` is what the others have, if it is known."""
+    def _reconfigure(
+        self, operation: Operation[_Result], reports: _Reports | None = None, *, admits: bool = False
+    ) -> tuple[bool, object]:
+        """Returns whether other ranks had finished the operation, and if so its result."""
         while True:
-            begun_s = time.monotonic()
-            if said is None:
+            start_s = time.monotonic()
+            if reports is None:
                 self._job.stop()
-                attempt.undo()
-                said, admits = self._members.regroup(self.finished, admits=admits), False
+                operation.undo()
+                reports, admits = self._members.regroup(None if self._lacks_state else self.num_committed, admits=admits), False
             try:
-                self._job.go_on()
-                finished = [number for _, number in said if number is not None]
-                if len(finished) < len(said):
-                    (told,) = self._control.broadcast_array(np.array([self.finished or 0])).tolist()
-                    self._job.greet()
-                    self.finished = told if self.finished is None else self.finished
-                result = self._catch_up(attempt, finished) if min(finished) < max(finished) else None
-                spent_s = time.monotonic() - begun_s
-                self.reconfigure_s += spent_s
-                news = self._news(said)
-                if self._control.rank == 0:
-                    # `tfdist run` shows what this rank writes from now on.
-                    _log.warning("%s%d ranks go on after %.2f s.", news, len(said), spent_s)
-                return self.finished < max(finished), result
+                self._job.reconfigure()
+                counts = [count for _, count in reports if count is not None]
+                if len(counts) < len(reports):
+                    (count,) = self._control.broadcast_array(np.array([self.num_committed])).tolist()
+                    self._job.transfer_state()
+                    if self._lacks_state:
+                        self.num_committed, self._lacks_state = count, False
+                result, is_behind, root = None, self.num_committed < max(counts), counts.index(max(counts))
+                if min(counts) < max(counts):
+                    result = operation.receive(self._control, root) if is_behind else self._send_last(root)
+                self._record({rank for rank, _ in reports}, time.monotonic() - start_s)
+                return is_behind, result
             except Exception as error:
                 if not self._members.are_missed(error):
                     raise
-                said = None  # another one is gone
+                reports = None  # another rank is lost
 
-    def _news(self, said: list[tuple[int, Any]]) -> str:
-        before, self._ranks = self._ranks, {rank for rank, _ in said}
-        lost, joined = (", ".join(map(str, sorted(ranks))) for ranks in (before - self._ranks, self._ranks - before))
-        return (f"Lost rank {lost}. " if lost else "") + (f"Rank {joined} has joined. " if joined else "")
-
-    def _catch_up(self, attempt: Operation, finished: list[int]) -> Any:
-        root = finished.index(max(finished))
-        if self.finished < max(finished):
-            return attempt.hear(self._control, root)
-        done, result = self._last
-        return done.tell(result, self._control, root)
+    def _record(self, ranks: set[int], spent_s: float) -> None:
+        lost, joined = (", ".join(map(str, sorted(each))) for each in (self._ranks - ranks, ranks - self._ranks))
+        self._ranks, self.reconfigure_s = ranks, self.reconfigure_s + spent_s
+        if self._control.rank == 0:
+            news = (f"Lost rank {lost}. " if lost else "") + (f"Rank {joined} has joined. " if joined else "")
+            # `tfdist run` matches this line, and shows this rank's output from now on.
+            _log.warning("%s%d ranks go on after %.2f s.", news, len(ranks), spent_s)
