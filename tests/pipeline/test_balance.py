@@ -2,10 +2,11 @@
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tfdist.cli.sources.layers import row_bytes
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline.balance import stage_starts
 from tfdist.pipeline.cut import cut
 
@@ -27,7 +28,7 @@ def test_by_time_by_parameters_and_as_told():
     assert stage_starts(model, 3, [1, 4, 1]) == [0, 1, 5]
 
 
-def test_what_a_row_is_between_layers():
+def test_activation_sizes_between_layers():
     inputs = keras.Input((4,))
     first = L.Dense(3)(inputs)
     second = L.Dense(2)(first)
@@ -38,7 +39,7 @@ def test_what_a_row_is_between_layers():
 
 def test_a_shape_that_is_not_known_cannot_be_timed():
     model = keras.Sequential([keras.Input((None, 3)), L.Dense(2), L.Dense(2)])
-    with pytest.raises(ValueError, match=r'balance="parameters".*\(None, None, 3\)'):
+    with refused(UnsupportedError, shape=(None, None, 3)):
         stage_starts(model, 2, "time")
     assert stage_starts(model, 2, "parameters") == [0, 1]
 
@@ -65,9 +66,9 @@ def test_parts_and_what_goes_between_them():
 def test_layers_that_cannot_be_cut():
     inputs, twice = keras.Input((6,)), L.Dense(6, name="twice")
     model = keras.Model(inputs, L.Dense(1)(L.ReLU()(twice(L.ReLU()(twice(inputs))))))
-    with pytest.raises(ValueError, match="'twice' in the stages 0 and 1"):
+    with refused(UnsupportedError, layer="twice", stages=(0, 1)):
         cut(model, [0, 2])
     cut(model, [0, 3])
     recurrent = keras.Sequential([keras.Input((3, 2), batch_size=4), L.LSTM(2, stateful=True, name="keeps"), L.Dense(1)])
-    with pytest.raises(ValueError, match="'keeps' with stateful=True"):
+    with refused(UnsupportedError, layer="keeps", stateful=True):
         cut(recurrent, [0, 1])

@@ -5,10 +5,12 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import unwrap
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers
@@ -128,7 +130,7 @@ def add_a_loss(block):
 def test_a_change_that_cannot_be_copied_is_refused(change):
     plain = in_a_model(Block(name="changed"))
     change(plain.layers[0])
-    with pytest.raises(ValueError, match="this copy would differ.*Received: 'changed'"):
+    with refused(UnsupportedError, layer="changed", difference=...):
         PipelineModel(plain, TWO_STAGES, balance=[1, 1])
 
 
@@ -138,5 +140,5 @@ def test_a_loss_of_the_graph_is_refused():
     hidden = dense(6, 1)(inputs)
     plain = keras.Model(inputs, dense(1, 2)(hidden))
     plain.add_loss(tf.reduce_mean(hidden))
-    with pytest.raises(ValueError, match="given to `model.add_loss`"):
+    with refused(UnsupportedError, add_loss=...):
         PipelineModel(plain, 1, balance="parameters")

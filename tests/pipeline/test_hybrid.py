@@ -9,11 +9,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
 from tests.references import once
 from tests.training import dense, some_data
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline import pipeline_model, PipelineModel
 
 L = keras.layers
@@ -35,7 +37,7 @@ def alone(model, data, **arguments):
 
 @on_ranks(*LAYOUTS)
 def test_gpipe_is_one_process_with_the_same_global_batch():
-    data = some_data(rows=40)  # the last batch has 8 rows of 16
+    data = some_data(rows=40)  # the last batch has 8 samples of 16
     strategy, model = pipelined()
     assert (strategy.num_replicas_in_sync, strategy.devices) == (2, ["CPU:0", "CPU:1"])
     mine = fit(model, data, batch_size=16, validation_data=data)
@@ -50,7 +52,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
 
 @on_ranks(LAYOUTS[0])
 def test_other_schedules_are_one_process_too():
-    data = some_data(rows=52)  # the last batch has 4 rows of 8
+    data = some_data(rows=52)  # the last batch has 4 samples of 8
     for schedule in ("stash", "spectrain"):
         _, model = pipelined(schedule=schedule, optimizer=keras.optimizers.Adam(0.01))
         mine = fit(model, data, batch_size=8)
@@ -79,8 +81,8 @@ def with_statistics():
 
 
 @on_ranks(LAYOUTS[0])
-def test_uneven_rows_weigh_the_same():
-    """The last batch has 1 row on the first rank and 2 on the other, and a last one none and 1."""
+def test_samples_of_uneven_shards_weigh_the_same():
+    """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and 1."""
     for rows in (11, 9):
         data = some_data(rows=rows)
         _, model = pipelined(schedule="stash")
@@ -133,19 +135,26 @@ def test_statistics_are_not_compressed():
     np.testing.assert_allclose(variance, (x[:16].var(0) + x[16:].var(0)) / 2, rtol=1e-4, atol=1e-6)
 
 
-@on_ranks(Layout(1, 2))
-def test_a_strategy_of_several_replicas_is_refused():
-    with tfdist.HierarchicalStrategy().scope(), pytest.raises(ValueError, match="pipelined=True.*with 2 replicas a process"):
+def check_a_strategy_of_several_replicas_is_refused():
+    with tfdist.HierarchicalStrategy().scope(), refused(UnsupportedError, strategy="HierarchicalStrategy", local_replicas=2):
         PipelineModel(chain(), 2)
-    with tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]).scope(), pytest.raises(ValueError, match="MirroredStrategy with 2"):
+    with (
+        tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]).scope(),
+        refused(UnsupportedError, strategy="MirroredStrategy", local_replicas=2),
+    ):
         PipelineModel(chain(), 2)
 
 
-@on_ranks(Layout(1, 2))
-def test_one_process_needs_no_other():
+def check_one_process_needs_no_other():
     data = some_data(rows=40)
     _, model = pipelined()
     fit(model, data)
     plain = compiled(chain())
     fit(plain, data)
     assert_close(model.model.get_weights(), plain.get_weights())
+
+
+@on_ranks(Layout(1, 2))
+def test_strategies_in_one_process():
+    check_a_strategy_of_several_replicas_is_refused()
+    check_one_process_needs_no_other()

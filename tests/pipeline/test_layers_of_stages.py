@@ -2,9 +2,9 @@
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
@@ -12,6 +12,7 @@ from tfdist import mixed_precision
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.capabilities import scales_loss
 from tfdist.cli.sources.layers import measure_layers
+from tfdist.errors import IncompatibleFeaturesError, UnsupportedError
 from tfdist.optimizers import GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.layers.keras_versions import loss_scale
@@ -56,8 +57,7 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
         assert_close(mine[2], plain[2])
 
 
-@on_ranks(Layout(1, 2))
-def test_operations_that_are_no_layers():
+def check_operations_that_are_no_layers():
     def residual():
         inputs = keras.Input((4,))
         first = dense(4, 1)(inputs)
@@ -80,7 +80,7 @@ def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
     model = PipelineModel(keras.Sequential([keras.Input((4,)), base, dense(1, 2)]), 1, balance="parameters")
     model.compile("sgd", "mse")
     base.trainable = True
-    with pytest.raises(ValueError, match=r"PipelineModel\(model.unpipelined\(\)\)"):
+    with refused(UnsupportedError, changed_model=...):
         model.compile("sgd", "mse")
     assert len(PipelineModel(model.unpipelined(), 1, balance="parameters").trainable_weights) == 4
 
@@ -108,8 +108,7 @@ def with_dropout():
     )
 
 
-@on_ranks(Layout(1, 2))
-def test_dropout_has_one_mask_in_both_passes():
+def check_dropout_has_one_mask_in_both_passes():
     """The gradient of a sum of outputs with respect to the diagonal of an identity is what the mask left of the inputs."""
     x = np.ones((1, 50), "float32")
     for recompute in (False, True):
@@ -156,7 +155,7 @@ def test_recomputing_keeps_less_and_changes_nothing():
 
 
 def kept_shapes(model):
-    """Of what the forward passes of two stages keep for a batch of 8 rows."""
+    """Of what the forward passes of two stages keep for a batch of 8 samples."""
     stages = Stages(model)
 
     @tf.function
@@ -228,9 +227,9 @@ def test_wrappers_clipping_and_sample_weights():
         for each in (plain, model):
             fit(each, data, sample_weight=weights, batch_size=8)
         assert_close(model.model.get_weights(), plain.get_weights())
-        with pytest.raises(ValueError, match='schedule="gpipe"'):
+        with refused(IncompatibleFeaturesError, async_pipeline="stash"):
             fit(compiled(PipelineModel(small(), 2, "stash", balance=[2, 2]), make()), data)
-    with pytest.raises(ValueError, match="use_ema needs the gradients of all stages"):
+    with refused(IncompatibleFeaturesError, async_pipeline="stash", ema=...):
         fit(compiled(PipelineModel(small(), 2, "stash", balance=[2, 2]), keras.optimizers.SGD(0.1, use_ema=True)), data)
     plain = compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1))
     model = compiled(PipelineModel(small(), 1, "stash"), keras.optimizers.SGD(0.1, clipnorm=0.1))
@@ -240,7 +239,7 @@ def test_wrappers_clipping_and_sample_weights():
 
 
 @on_ranks(Layout(1, 2))
-def test_a_loss_scale_that_changed_while_minibatches_were_under_way():
+def test_a_loss_scale_that_changes_with_minibatches_in_flight():
     """It doubles at every step: gradients are divided by what their loss was multiplied by."""
     data = some_data(rows=48)
 
@@ -265,12 +264,19 @@ class Elsewhere(L.Layer):
         return inputs * self.kept[0]
 
 
-@on_ranks(Layout(1, 2))
-def test_a_layer_that_reads_a_weight_by_itself():
+def check_a_layer_that_reads_a_weight_by_itself():
     """Keras 3 gives it others all the same; Keras 2 cannot."""
     model = compiled(PipelineModel(keras.Sequential([keras.Input((6,)), Elsewhere(), dense(1, 1)]), 2, "stash", balance=[1, 1]))
     if KERAS_3:
         fit(model, some_data())
         return
-    with pytest.raises(ValueError, match="hidden.*reads by itself"):
+    with refused(UnsupportedError, read_by=...) as caught:
         fit(model, some_data())
+    assert "hidden" in caught.value.received["weight"]
+
+
+@on_ranks(Layout(1, 2))
+def test_operations_dropout_and_layers_that_read_weights():
+    check_operations_that_are_no_layers()
+    check_dropout_has_one_mask_in_both_passes()
+    check_a_layer_that_reads_a_weight_by_itself()

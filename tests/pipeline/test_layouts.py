@@ -32,7 +32,7 @@ def test_ranks_on_gpus_of_their_own_do_not_slow_each_other_down():
 
 
 def test_layouts():
-    """Two layers that compute a second a row, on two hosts with one rank each."""
+    """Two layers that compute a second a sample, on two hosts with one rank each."""
     profile = Profile([1.0, 1.0], [1e6, 1e6], [1.0, 0.0], fixed_s=0.0, row_s=1.0)
     slow = Network(Link(0.0, 1e12), Link(0.0, 1e5), 1e12)
     without, two = predict_layouts(profile, 32, 2, 1, FAST)
@@ -40,6 +40,6 @@ def test_layouts():
     assert without.step_s == pytest.approx(16.0, rel=0.01)
     assert two.step_s == pytest.approx(16.0 * 17 / 16, rel=0.01)
     assert two.weight_bytes == 1e6
-    without, two = predict_layouts(profile, 32, 2, 1, slow)  # the sum of 2 MB takes 20 s and more
+    without, two = predict_layouts(profile, 32, 2, 1, slow)  # the all-reduce of 2 MB takes 20 s and more
     assert without.step_s > two.step_s
     assert profile.with_step(32, 64.0).row_s == 2.0

@@ -1,17 +1,18 @@
-"""Losses that look at more than one row, in pipelines: with "gpipe", the weights are the plain model's."""
+"""Losses that look at more than one sample, in pipelines: with "gpipe", the weights are the plain model's."""
 
 import keras
 import numpy as np
-import pytest
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.integration.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
 from tests.references import once
 from tests.training import dense
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 
-ROWS = 24  # each rank has whole pairs of rows
+ROWS = 24  # each rank has whole pairs of samples
 X, ONE_HOT, CLASSES = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32"), *(LOSSES[n]()[1][:ROWS] for n in (
     "a value a row", "ignored labels"
 ))  # fmt: skip
@@ -67,5 +68,6 @@ class Tied(keras.layers.Layer):
 def test_layers_that_share_weights_are_named():
     first = keras.layers.Dense(3, use_bias=False, name="first")
     model = keras.Sequential([keras.Input((5,)), first, Tied(first)])
-    with pytest.raises(ValueError, match="cannot share weights.*'tied.* of 'first'"):
+    with refused(UnsupportedError, owner="first", weight=...) as caught:
         PipelineModel(model, 1)
+    assert caught.value.received["layer"].startswith("tied")

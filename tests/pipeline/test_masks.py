@@ -5,11 +5,13 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.references import once
 from tests.training import dense
 from tfdist import HierarchicalStrategy
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers
@@ -83,5 +85,5 @@ def test_masks_cross_ranks():
 @pytest.mark.parametrize("embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"])
 def test_a_mask_that_reaches_the_loss_is_refused(embedding):
     tagger = keras.Sequential([keras.Input((5,), dtype="int32"), embedding(), dense(1, 1)])
-    with pytest.raises(ValueError, match="padding would be trained on"):
+    with refused(UnsupportedError, masked_output=0):
         PipelineModel(tagger, ["CPU:0"] * 2, balance=[1, 1])

@@ -7,11 +7,13 @@ import numpy as np
 import pytest
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.references import once
 from tests.training import some_data
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
 
@@ -41,7 +43,7 @@ class Held(keras.callbacks.Callback):
 
 @on_ranks(Layout(2, 1, "tensorflow"), ONE_PIPELINE)
 def test_weights_are_those_of_the_plain_model():
-    data = some_data(rows=40)  # the last batch has 4 rows of 12
+    data = some_data(rows=40)  # the last batch has 4 samples of 12
     for build, schedule in ((chain, "gpipe"), (branching, "1f1b")):
         expected = once(
             f"over ranks: {build.__name__}",
@@ -83,7 +85,7 @@ def test_files_and_callbacks():
 
         def on_train_batch_end(self, batch, logs=None):
             if batch == 1:
-                with pytest.raises(RuntimeError, match="read within `fit`"):
+                with refused(UsageError):
                     self.model.model.get_weights()
 
     save = keras.callbacks.ModelCheckpoint("model.keras")
@@ -112,7 +114,7 @@ class Stop(keras.callbacks.Callback):
 
 
 def stopped(model, data):
-    """Minibatches are on their way between the stages when `fit` ends."""
+    """Minibatches are in flight between the stages when `fit` ends."""
     fit(model, data, callbacks=[Stop(raises=False)], validation_data=data)
     with pytest.raises(InterruptedError):
         fit(model, data, callbacks=[Stop(raises=True)])
@@ -150,7 +152,7 @@ def looked_up():
     return keras.Model(inputs, keras.layers.Dense(1, kernel_initializer="ones")(x))
 
 
-def test_whole_numbers_go_from_stage_to_stage():
+def test_integers_cross_stages():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
     mine, plain = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3])), compiled(looked_up())
     fit(mine, data)
@@ -170,33 +172,34 @@ def test_half_precision_skips_a_step_on_all_ranks_or_none():
     assert scales[0] == scales[1] < 2.0**20
     steps = strategy.extended.group.all_gather_stacked(np.array([int(model.optimizer.iterations.numpy())]))
     assert steps[0] == steps[1]
-    with pytest.raises(ValueError, match="a loss scale needs the gradients of all stages"):
+    with refused(IncompatibleFeaturesError, async_pipeline="stale", loss_scaling=...):
         fit(over(2, schedule="stale")[1], data)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_cannot_go_over_ranks_is_refused():
     L = keras.layers
-    with pytest.raises(ValueError, match="Received: pipelined=3, 2 ranks"):
+    with refused(InvalidArgumentError, pipelined=3, ranks=2):
         tfdist.HierarchicalStrategy(pipelined=3)
-    with pytest.raises(ValueError, match="Received: compression='int8', pipelined=2"):
+    with refused(IncompatibleFeaturesError, compression="int8", pipeline_over_ranks=2):
         tfdist.HierarchicalStrategy(pipelined=2, compression="int8")
     with tfdist.HierarchicalStrategy(pipelined=2).scope():
-        with pytest.raises(ValueError, match="stage 1 with the layers \\['re_lu"):
+        with refused(UnsupportedError, stage=1) as caught:
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4), L.ReLU()]), balance=[1, 1])
-        with pytest.raises(ValueError, match="stages=2, layers=1"):
+        assert caught.value.received["layers"][0].startswith("re_lu")
+        with refused(InvalidArgumentError, stages=2, layers=1):
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4)]))
-    for optimizer, reason in (
-        (keras.optimizers.SGD(0.1, global_clipnorm=1.0), "global_clipnorm needs the gradients of all stages"),
-        (tfdist.optimizers.DGC(0.1), "an optimizer that sums by itself"),
+    for optimizer, feature in (
+        (keras.optimizers.SGD(0.1, global_clipnorm=1.0), "global_clipping"),
+        (tfdist.optimizers.DGC(0.1), "dgc"),
     ):
-        with pytest.raises(ValueError, match=reason):
+        with refused(IncompatibleFeaturesError, pipeline_over_ranks=True, **{feature: ...}):
             fit(over(2, optimizer=optimizer)[1], some_data())
-    with pytest.raises(ValueError, match="a batch of 3 rows, microbatches=4"):
+    with refused(InvalidArgumentError, batch_size=3, microbatches=4):
         fit(over(2, schedule="1f1b", microbatches=4)[1], some_data(rows=8), batch_size=3)
 
 
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovod_has_no_messages():
-    with pytest.raises(ValueError, match="Received: communicator='horovod', pipelined=2"):
+    with refused(IncompatibleFeaturesError, horovod=True, pipeline_over_ranks=2):
         tfdist.HierarchicalStrategy(pipelined=2)

@@ -4,6 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.errors import refused
+from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.partition import partition
 
 
@@ -42,5 +44,5 @@ def test_no_other_cut_is_better(costs, data):
 
 
 def test_wrong_numbers():
-    with pytest.raises(ValueError, match="Received: stages=3, layers=2"):
+    with refused(InvalidArgumentError, stages=3, layers=2):
         partition([1, 1], 3)

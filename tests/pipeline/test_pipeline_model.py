@@ -4,11 +4,12 @@ import warnings
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import dense, some_data
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import LARS
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.pipeline_model import SCHEDULES
@@ -132,17 +133,16 @@ def test_several_rounds_at_once_and_data_of_unknown_length():
         assert_close(each.model.get_weights(), expected.model.get_weights())
 
 
-@on_ranks(Layout(1, 4))
-def test_traces_once():
+def check_traces_once():
     """Rounds that fill the stages, one that runs, those that drain: traced in the first epoch, and not again."""
     model = compiled(PipelineModel(chain(), 4, "spectrain", balance=[1] * 4))
     for epochs in (1, 3):
         fit(model, some_data(rows=48), epochs=epochs)
-        steps = model._hidden.engine._compiled.values()
+        steps = model._hidden.runner._compiled.values()
         assert [step.experimental_get_tracing_count() for step in steps] == [1] * 5
     model = compiled(PipelineModel(chain(), 2, "gpipe", balance="parameters"))
     fit(model, some_data(rows=48), epochs=3)
-    assert model._hidden.engine._run.experimental_get_tracing_count() == 1
+    assert model._hidden.runner._run.experimental_get_tracing_count() == 1
 
 
 class Each(keras.callbacks.Callback):
@@ -154,8 +154,7 @@ class Each(keras.callbacks.Callback):
         self.losses.append(float(logs["loss"]))
 
 
-@on_ranks(Layout(1, 4))
-def test_metrics_belong_to_their_minibatch():
+def check_metrics_belong_to_their_minibatch():
     """Each batch holds its number, and the model is the identity: the loss is 0 only between outputs and labels of one batch."""
     x = np.repeat(np.arange(1, 13, dtype="float32"), 4)[:, None] * np.ones((1, 3), "float32")
     for schedule in SCHEDULES:
@@ -172,25 +171,31 @@ def test_metrics_belong_to_their_minibatch():
 
 @on_ranks(Layout(1, 2))
 def test_bad_input():
-    for make, message in {
-        "more stages than layers": (lambda: PipelineModel(chain(1), 2, balance="parameters"), "stages=2, layers=1"),
-        "devices": (lambda: PipelineModel(chain(), ["CPU:7"]), r"which has .*'CPU:1'\]. Received: devices=\['CPU:7'\]"),
-        "fewer than one": (lambda: PipelineModel(chain(), -1), "Received: devices=-1"),
-        "schedule": (lambda: PipelineModel(chain(), 2, "dapple"), "Received: schedule='dapple'"),
-        "balance": (lambda: PipelineModel(chain(), 2, balance=[1, 1]), r"4 together. Received: balance=\[1, 1\]"),
-        "balance by name": (lambda: PipelineModel(chain(), 2, balance="bytes"), "Received: balance='bytes'"),
-        "shared": (lambda: PipelineModel(shared(), 2, balance=[2, 3]), "Received: 'twice' in the stages 0 and 1"),
-        "not a graph": (lambda: PipelineModel(keras.Sequential([L.Dense(1)]), 2), "Received: Sequential"),
-        "an optimizer": (lambda: fit(compiled(PipelineModel(chain(), 2), keras.optimizers.Adagrad()), some_data()), "Adagrad"),
-        "micro-batches": (
-            lambda: fit(compiled(PipelineModel(chain(), 2, "gpipe", 3)), some_data()),
-            "a batch of 4 rows, microbatches=3",
-        ),
-    }.values():
-        with pytest.raises(ValueError, match=message):
-            make()
+    for create, kind, facts in (
+        (lambda: PipelineModel(chain(1), 2, balance="parameters"), InvalidArgumentError, {"stages": 2, "layers": 1}),
+        (lambda: PipelineModel(chain(), ["CPU:7"]), InvalidArgumentError, {"devices": ["CPU:7"]}),
+        (lambda: PipelineModel(chain(), -1), InvalidArgumentError, {"devices": -1}),
+        (lambda: PipelineModel(chain(), 2, "dapple"), InvalidArgumentError, {"schedule": "dapple"}),
+        (lambda: PipelineModel(chain(), 2, balance=[1, 1]), InvalidArgumentError, {"balance": [1, 1], "layers": 4}),
+        (lambda: PipelineModel(chain(), 2, balance="bytes"), InvalidArgumentError, {"balance": "bytes"}),
+        (lambda: PipelineModel(shared(), 2, balance=[2, 3]), UnsupportedError, {"layer": "twice", "stages": (0, 1)}),
+        (lambda: PipelineModel(keras.Sequential([L.Dense(1)]), 2), UnsupportedError, {"model": "Sequential"}),
+    ):
+        with refused(kind, **facts) as caught:
+            create()
+        assert "devices" not in facts or "'CPU:1']" in str(caught.value)  # it lists the devices that exist
+    with refused(UnsupportedError, optimizer="Adagrad"):
+        fit(compiled(PipelineModel(chain(), 2), keras.optimizers.Adagrad()), some_data())
+    with refused(InvalidArgumentError, batch_size=4, microbatches=3):
+        fit(compiled(PipelineModel(chain(), 2, "gpipe", 3)), some_data())
 
 
 def shared():
     inputs, twice = keras.Input((6,)), L.Dense(6, name="twice")
     return keras.Model(inputs, L.Dense(1)(L.ReLU()(twice(L.ReLU()(twice(inputs))))))
+
+
+@on_ranks(Layout(1, 4))
+def test_tracing_and_metrics():
+    check_traces_once()
+    check_metrics_belong_to_their_minibatch()

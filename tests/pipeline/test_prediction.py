@@ -5,12 +5,14 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.learning_rate import velocities
 from tfdist._compat.variables import unwrap
+from tfdist.errors import UnsupportedError
 from tfdist.optimizers import DGC, GlobalClip, LARS
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.prediction import predict_weights, smoothed_update
@@ -56,7 +58,7 @@ def test_optimizers_that_repeat_nothing(caplog):
     assert smoothed_update(keras.optimizers.SGD(0.1)) is None
     assert "weights are not predicted" in caplog.text
     for optimizer in (keras.optimizers.Adagrad(), DGC(0.1)):
-        with pytest.raises(ValueError, match=f"Received: {type(optimizer).__name__}"):
+        with refused(UnsupportedError, optimizer=type(optimizer).__name__):
             smoothed_update(optimizer)
 
 

@@ -8,18 +8,20 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.training import some_data
 from tfdist import callbacks
 from tfdist._compat.calls import is_jit_compiled
 from tfdist._compat.variables import all_variables, unwrap
+from tfdist.errors import IncompatibleFeaturesError
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.pipeline_model import SCHEDULES
 
 
 @on_ranks(Layout(1, 3))
-def test_a_saved_model_goes_on():
+def test_a_saved_model_resumes():
     data = some_data(rows=24)
     for schedule, build in (("spectrain", branching), ("gpipe", chain)):
         model = compiled(PipelineModel(build(), 3, schedule, 2, "parameters", recompute=True))
@@ -36,8 +38,7 @@ def test_a_saved_model_goes_on():
         assert type(loaded.unpipelined()) is type(build())
 
 
-@on_ranks(Layout(1, 2))
-def test_weights_and_slots_are_on_the_devices_of_their_stages():
+def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
     model = compiled(PipelineModel(chain(), 2, "stale", balance=[2, 2]), keras.optimizers.Adam(0.01))
     fit(model, some_data())
     variables = [unwrap(v) for v in model.model.trainable_variables]
@@ -49,16 +50,14 @@ def test_weights_and_slots_are_on_the_devices_of_their_stages():
     assert places == {(6, 6): {"CPU:0", "CPU:1"}, (6,): {"CPU:0", "CPU:1"}, (6, 1): {"CPU:1"}, (1,): {"CPU:1"}}
 
 
-@on_ranks(Layout(1, 2))
-def test_evaluation_runs_on_the_devices_of_the_stages():
+def check_evaluation_runs_on_the_devices_of_the_stages():
     model = compiled(PipelineModel(chain(), 2, balance=[2, 2]), jit_compile=True)
     assert not is_jit_compiled(model)  # XLA has one device
     graph = tf.function(model.call).get_concrete_function(tf.TensorSpec([2, 6])).graph
     assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == ["CPU:0"] * 2 + ["CPU:1"] * 2
 
 
-@on_ranks(Layout(1, 2))
-def test_one_batch_is_an_epoch():
+def check_one_batch_is_an_epoch():
     x, y = some_data(rows=8)
     plain = compiled(chain())
     plain.train_on_batch(x, y)
@@ -88,12 +87,11 @@ def test_callbacks():
     assert watch.under_way == [1, 2, 2, 2, 2, 0] * len(history["loss"])
     with tempfile.TemporaryDirectory() as folder:
         fit(model, data, callbacks=[callbacks.CheckpointAndResume(folder)])
-        with pytest.raises(ValueError, match="under way.*every_steps=2"):
+        with refused(IncompatibleFeaturesError, epoch_pipeline=True, mid_epoch_checkpoints=2):
             fit(model, data, callbacks=[callbacks.CheckpointAndResume(folder, every_steps=2)])
 
 
-@on_ranks(Layout(1, 2))
-def test_a_fit_that_was_interrupted_leaves_nothing_under_way():
+def check_an_interrupted_fit_leaves_nothing_in_flight():
     class Stop(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):
             if batch == 2:
@@ -115,9 +113,17 @@ class OwnStep(keras.Model):
         raise NotImplementedError
 
 
-@on_ranks(Layout(1, 2))
-def test_a_model_that_trains_itself_is_refused():
+def check_a_custom_train_step_is_refused():
     inputs = keras.Input((6,))
-    with pytest.raises(ValueError, match="own train_step.*OwnStep 'mine'"):
+    with refused(IncompatibleFeaturesError, pipeline=True, custom_step="OwnStep"):
         PipelineModel(OwnStep(inputs, keras.layers.Dense(1)(inputs), name="mine"), 1)
     assert np.isfinite(fit(compiled(PipelineModel(chain(), 1)), some_data())["loss"]).all()
+
+
+@on_ranks(Layout(1, 2))
+def test_placement_single_batches_interruptions_and_custom_steps():
+    check_weights_and_optimizer_state_are_on_the_devices_of_their_stages()
+    check_evaluation_runs_on_the_devices_of_the_stages()
+    check_one_batch_is_an_epoch()
+    check_an_interrupted_fit_leaves_nothing_in_flight()
+    check_a_custom_train_step_is_refused()

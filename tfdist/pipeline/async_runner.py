@@ -1,11 +1,13 @@
-"""Runs a forward and a backward pass in turns."""
+"""The runner of the asynchronous schedules, which alternate forward and backward passes."""
+
+from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist.pipeline.layers.keras_versions import set_step_number, step_number
 from tfdist.pipeline.passes import no_minibatches, Passes, State
 from tfdist.pipeline.prediction import predict_weights, smoothed_update
@@ -16,41 +18,39 @@ Rounds = tuple[tuple[Slot, ...], ...]
 
 
 class AsyncRunner:
-    """Several minibatches at a time, each stage updating its weights after each backward pass: "spectrain", "stale" and "stash"."""
+    """Runs "spectrain", "stale" and "stash": several minibatches are in flight, and a stage updates after each backward pass."""
 
-    def __init__(self, stages: Stages, optimizer: Any, schedule: str) -> None:
+    def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, schedule: str) -> None:
         self._stages, self._optimizer = stages, optimizer
         self._is_stash = schedule == "stash"
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
-        self._update: Callable[[Any], Any] | None = smoothed_update(optimizer) if schedule == "spectrain" else None
-        self._compiled: dict[Rounds, Callable[[State, list[Any], Any, Any], State]] = {}
+        self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
+        self._compiled: dict[Rounds, Callable[..., State]] = {}
         self.begin()
 
     def begin(self) -> None:
-        """Empties the stages; what a `fit` that was interrupted has left in them is dropped."""
+        """Empties the pipeline, dropping what an interrupted `fit` has left in it."""
         self._number = 0
         self._state = no_minibatches(len(self._stages))
 
     def train(self, batches: Sequence[Batch]) -> None:
-        """Rounds with new minibatches."""
+        """Runs one round for each new minibatch."""
         for batch in batches:
-            self._stages.check_rows(batch)
+            self._stages.check_batch_size(batch)
         self._advance(list(batches), None)
 
     def finish(self) -> None:
-        """Rounds without a new minibatch, until all have ended."""
+        """Drains the pipeline."""
         if self.minibatches_under_way:
             self._advance([None] * (len(self._stages) - 1), self._number - 1)
         self.begin()
 
     @property
     def minibatches_under_way(self) -> int:
-        """How many have not ended."""
         return min(self._number, len(self._stages) - 1)
 
     @property
     def waiting_weight_bytes(self) -> int:
-        """The size of the weights that are kept for backward passes."""
         kept = {id(w): w for entries in self._state["kept"] for entry in entries for w in entry["weights"]}
         return sum(int(weight.dtype.size * tf.size(weight)) for weight in kept.values())
 
@@ -59,41 +59,39 @@ class AsyncRunner:
             self._base = step_number(self._optimizer)
         rounds = range(self._number, self._number + len(batches))
         passes = tuple(active_passes(len(self._stages), number, last) for number in rounds)
-        if self._stages.line is not None:
+        if self._stages.neighbors is not None:
             first_own = [each.direction for active in passes for each in active if each.stage == self._stages.own.start]
-            self._stages.line.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
+            self._stages.neighbors.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
         first = self._base + tf.constant(self._number, tf.int64)
         self._state = self._step(passes)(self._state, batches, self._base, first)
         self._number += len(batches)
 
-    # In a graph ------------------------------------------------------------------------------------------------------------
-
-    def _step(self, passes: Rounds) -> Callable[[State, list[Any], Any, Any], State]:
-        """A compiled function of rounds; there is one for those that fill the stages, one for all later ones, and so on."""
+    def _step(self, passes: Rounds) -> Callable[..., State]:
+        """The compiled function of some rounds: one for filling the pipeline, one for the steady state, and so on."""
         if passes not in self._compiled:
-            # TensorFlow warns of functions of one code that it traces often; it takes each partial function for another.
+            # TensorFlow counts retraces by function, and warns; each partial counts as a function of its own.
             step = functools.partial(self._run, passes)
             self._compiled[passes] = tf.function(step, reduce_retracing=True, autograph=False)
         return self._compiled[passes]
 
-    def _run(self, passes: Rounds, state: State, batches: list[Any], base: Any, first: Any) -> Any:
+    def _run(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
         return self._stages.run(lambda: self._rounds(passes, state, batches, base, first))
 
-    def _rounds(self, passes: Rounds, state: State, batches: list[Any], base: Any, first: Any) -> State:
-        """Several rounds: a stage begins the next one while others are still in this one."""
+    def _rounds(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
+        """Traces several rounds, so that a stage may start the next while others are still in this one."""
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
         running, own = Passes(self._stages, state), self._stages.own
-        for number, ((batch, share), active) in enumerate(zip(self._stages.divide(batches), passes, strict=True)):
+        for number, ((batch, share), active) in enumerate(zip(self._stages.shard(batches), passes, strict=True)):
             if batch is not None:
                 running.enter(batch, share)
             for each in active:
                 if each.stage in own:
-                    # An optimizer may go by how often it has updated what it predicts.
+                    # The optimizer's step count must be that of the stage: Adam's bias correction reads it.
                     self._pass(running, each, tf.maximum(first + number - self._updated_after(each), base))
         last = len(self._stages) - 1
         if last not in own and any(each.stage == last and each.direction == FORWARD for active in passes for each in active):
-            self._stages.count_nothing()
-        self._stages.share_statistics()
+            self._stages.update_metrics_empty()
+        self._stages.average_statistics()
         return state
 
     def _updated_after(self, each: Slot) -> int:
@@ -101,7 +99,7 @@ class AsyncRunner:
         update_clock = 2 * len(self._stages) - 1 - each.stage  # of minibatch 0
         return (update_clock - each.clock % 2) // 2
 
-    def _pass(self, running: Passes, each: Slot, updates: Any) -> None:
+    def _pass(self, running: Passes, each: Slot, updates: tf.Tensor) -> None:
         k = each.stage
         if each.direction == FORWARD:
             weights = self._weights(k, self._staleness.forward[k], updates)
@@ -111,7 +109,7 @@ class AsyncRunner:
         with self._stages.device(k):
             self._stages.apply(gradients, self._stages.variables[k], updates)
 
-    def _weights(self, k: int, steps: int, updates: Any) -> list[Any]:
+    def _weights(self, k: int, steps: int, updates: tf.Tensor) -> list[tf.Tensor]:
         weights = self._stages.read(k)
         if self._update is None:
             return weights

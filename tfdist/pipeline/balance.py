@@ -1,51 +1,51 @@
-"""What is made even between stages."""
+"""Balances the stages by time or by parameters."""
+
+from __future__ import annotations
 
 import itertools
 import statistics
 import timeit
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.layers.graph import layer_calls
 from tfdist.pipeline.partition import partition
 
 _BATCH, _REPEATS = 32, 5
 
 
-def stage_starts(model: Any, stages: int, balance: str | Sequence[int]) -> list[int]:
+def stage_starts(model: keras.Model, stages: int, balance: str | Sequence[int]) -> list[int]:
     """The first layer of each stage, by "time", "parameters", or the number of layers of each stage."""
     calls = layer_calls(model)
     if not isinstance(balance, str):
         if len(balance) != stages or sum(balance) != len(calls) or min(balance) < 1:
-            raise ValueError(
-                f"`balance` must be a number of layers, 1 or more, for each of {stages} stages, {len(calls)} together. Received: "
-                f"balance={list(balance)}."
-            )
+            message = "`balance` must give each stage 1 or more layers, and add up to the number of layers."
+            raise InvalidArgumentError(message, balance=list(balance), stages=stages, layers=len(calls))
         return [0, *itertools.accumulate(balance[:-1])]
     if balance == "parameters":
         return partition([float(call.num_weights) for call in calls], stages)
     if balance == "time":
         return partition(layer_times(model), stages)
-    raise ValueError(f'`balance` must be "time", "parameters" or a list. Received: balance={balance!r}.')
+    raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
 
 
-def layer_times(model: Any) -> list[float]:
-    """The seconds of a forward and a backward pass of each layer, with 32 rows."""
+def layer_times(model: keras.Model) -> list[float]:
+    """The seconds of a forward and a backward pass of each layer, with 32 samples."""
     return [time_passes(call.inputs, call.outputs) for call in layer_calls(model)]
 
 
-def time_passes(inputs: list[Any], outputs: list[Any], rows: int = _BATCH) -> float:
+def time_passes(inputs: list[keras.KerasTensor], outputs: list[keras.KerasTensor], batch_size: int = _BATCH) -> float:
     """The median seconds of a forward and a backward pass between some symbolic tensors of a model."""
     part = keras.Model(inputs, outputs)
-    given = [_sample(tensor, rows) for tensor in inputs]
+    given = [_sample(tensor, batch_size) for tensor in inputs]
 
     @tf.function
-    def step(inputs: list[Any]) -> Any:
+    def step(inputs: list[tf.Tensor]) -> list[tf.Tensor]:
         with tf.GradientTape() as tape:
             tape.watch([each for each in inputs if each.dtype.is_floating])
             outputs = part(inputs if len(inputs) > 1 else inputs[0], training=True)
@@ -55,15 +55,14 @@ def time_passes(inputs: list[Any], outputs: list[Any], rows: int = _BATCH) -> fl
 
     before = part.get_weights()
     _, *times_s = timeit.repeat(lambda: step(given), number=1, repeat=1 + _REPEATS)  # the first one traces
-    part.set_weights(before)  # a normalisation has learned from the samples
+    part.set_weights(before)  # batch normalization has updated its statistics
     return statistics.median(times_s)
 
 
-def _sample(tensor: Any, rows: int) -> Any:
+def _sample(tensor: keras.KerasTensor, batch_size: int) -> tf.Tensor:
     if None in tensor.shape[1:]:
-        raise ValueError(
-            'Layers of unknown shapes cannot be timed: give balance="parameters" or a list. Received: '
-            f"an input of shape {tuple(tensor.shape)}."
+        raise UnsupportedError(
+            'Cannot time layers of unknown shapes: use balance="parameters" or a list.', shape=tuple(tensor.shape)
         )
-    values = np.random.default_rng(0).uniform(0, 1, (rows, *tensor.shape[1:]))
+    values = np.random.default_rng(0).uniform(0, 1, (batch_size, *tensor.shape[1:]))
     return tf.constant(values.astype(tf.as_dtype(tensor.dtype).as_numpy_dtype))

@@ -1,4 +1,4 @@
-"""A stage as two functions: forward, and backward from what forward has kept."""
+"""A stage compiled into a forward and a backward function."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._compat.variables import first_copy, unwrap, variable_path
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
-from tfdist.pipeline.layers.keras_versions import call_with_weights
-from tfdist.pipeline.layers.masks import attach_mask, mask_of
+from tfdist.pipeline.layers.keras_versions import attach_mask, call_with_weights, mask_of
 
-# What may stand between a weight and its use without being worth keeping.
+# Operations on a weight that are cheaper to repeat than to save.
 _VIEWS = ("Cast", "Identity")
 
 
@@ -18,12 +18,12 @@ class CompiledStage:
     """Runs a part of a model forward and, at any later time, backward, with weights that are arguments.
 
     ```
-    forward(x, W)         -> y, kept            activations, dropout's mask: not the weights
-    backward(dy, kept, W) -> dx, dW             W may be others than those of the forward pass
+    forward(x, W)           -> y, saved           activations and dropout masks, not the weights
+    backward(dy, saved, W) -> dx, dW           W may differ from that of the forward pass
     ```
 
-    Both come out of one traced graph, which is cut where the backward part begins, so that nothing is computed twice. With
-    `recompute`, what is kept are the inputs and what random and stateful operations gave; the rest is computed again.
+    Both are pruned from one traced graph, so that nothing is computed twice. With `recompute`, only the inputs and the results of
+    random and stateful operations are saved, and the rest is recomputed.
     """
 
     def __init__(self, cut: Cut, stage: int, device: str, recompute: bool = False) -> None:
@@ -35,33 +35,35 @@ class CompiledStage:
         self._input_specs, self._output_specs = ([cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives))
         self._trace()
 
-    def forward(self, inputs: Sequence[Any], weights: Sequence[Any]) -> tuple[list[Any], Any, list[Any]]:
-        """The outputs, the sum of the layers' own losses, such as regularisation, and what the backward pass needs."""
+    def forward(
+        self, inputs: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
+    ) -> tuple[list[tf.Tensor], tf.Tensor, list[tf.Tensor]]:
+        """Returns the outputs, the sum of the layers' losses, such as regularization, and the tensors saved for `backward`."""
         with tf.device(self.device):
             found = list(self._forward(*inputs, *weights))
         ends = len(self._output_specs)
-        return found[:ends], found[ends], found[ends + 1 : ends + 1 + self._num_kept]
+        return found[:ends], found[ends], found[ends + 1 : ends + 1 + self._num_saved]
 
     def backward(
-        self, gradients: Sequence[Any], kept: Sequence[Any], weights: Sequence[Any], share: Any
-    ) -> tuple[list[Any], list[Any]]:
+        self, gradients: Sequence[tf.Tensor], saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor], share: tf.Tensor
+    ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
         """The gradients of the inputs and of the variables, None for those that have none.
 
-        Outputs that are whole numbers are left out of `gradients`; `share` is how much of the layers' own losses counts.
+        `gradients` leaves out integer outputs; `share` is the weight of the layers' losses.
         """
         with tf.device(self.device):
-            found = iter(self._backward(*gradients, share, *kept, *weights))
+            found = iter(self._backward(*gradients, share, *saved, *weights))
         made = [next(found) if has else None for has in self._has_gradient]
         count = len(self._input_specs)
         return made[:count], made[count:]
 
     def _trace(self) -> None:
         weights = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.variables]
-        # Whole numbers have no gradient.
+        # Integers have no gradient.
         gradients = [spec for spec in self._output_specs if spec.dtype.is_floating]
         specs = [*self._input_specs, *weights, *gradients, tf.TensorSpec([], tf.float32)]
         notes: dict[str, Any] = {}
-        graph = tf.compat.v1.wrap_function(lambda *given: self._both(notes, *given), specs)
+        graph = tf.compat.v1.wrap_function(lambda *given: self._forward_and_backward(notes, *given), specs)
         self._check_uses(graph)
         tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
@@ -69,21 +71,20 @@ class CompiledStage:
         forward, backward = operations[: notes["operations"]], operations[notes["operations"] :]
         input_names, forward_names = {tensor.name for tensor in inputs}, {operation.name for operation in forward}
 
-        def is_kept(tensor: Any) -> bool:
-            if self._recompute:  # what could not be computed again from others
+        def is_saved(tensor: tf.Tensor) -> bool:
+            if self._recompute:  # only what cannot be recomputed
                 return tensor.name in input_names or tensor.op.op_def.is_stateful
             return tensor.op.name in forward_names and tensor.op.type != "Const"
 
-        kept = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_kept)
-        self._num_kept = len(kept)
+        saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
+        self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
         self._has_gradient = [each is not None for each in notes["made"]]
-        self._forward = _as_one(graph.prune([*inputs, *weights], [*notes["outputs"], notes["loss"], *kept, *updates]))
+        self._forward = _not_inlined(graph.prune([*inputs, *weights], [*notes["outputs"], notes["loss"], *saved, *updates]))
         made = [each for each in notes["made"] if each is not None]
-        self._backward = _as_one(graph.prune([*gradients, *kept, *weights], made))
+        self._backward = _not_inlined(graph.prune([*gradients, *saved, *weights], made))
 
-    def _both(self, notes: dict[str, Any], *given: Any) -> Any:
-        """The forward and the backward pass in one graph."""
+    def _forward_and_backward(self, notes: dict[str, Any], *given: tf.Tensor) -> list[tf.Tensor]:
         inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
             outputs, losses = self._call(inputs, weights)
@@ -93,13 +94,15 @@ class CompiledStage:
             ends = [each for each in outputs if each.dtype.is_floating]
             made = tf.gradients([*ends, loss], wanted, grad_ys=gradients) if wanted else []
         made = [None if each is None else tf.convert_to_tensor(each) for each in made]
-        if self._wants_input_gradients:  # the stage before goes back through all that it has made
-            made[: len(inputs)] = [_or_zero(each, to) for each, to in zip(made, inputs, strict=False)]
+        if self._wants_input_gradients:  # the previous stage expects a gradient for each output
+            for index, tensor in enumerate(inputs):
+                if made[index] is None and tensor.dtype.is_floating:
+                    made[index] = tf.zeros_like(tensor)
         else:
             made[:0] = [None] * len(inputs)
-        for place, variable in enumerate(self.variables, len(inputs)):
+        for index, variable in enumerate(self.variables, len(inputs)):
             if not variable.trainable:  # Keras may list it as trainable, but a tape does not watch it
-                made[place] = None
+                made[index] = None
         notes |= {"outputs": outputs, "loss": loss, "made": made}
         return outputs
 
@@ -112,39 +115,36 @@ class CompiledStage:
         tensors.update(zip(part.makes, outputs, strict=True))
         return [*outputs, *(mask_of(tensors[i]) for i in part.masks.made.values())], losses
 
-    def _check_uses(self, graph: Any) -> None:
+    def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}
-        for variable, kept in zip(self._model.trainable_variables, self.variables, strict=True):
-            handle = captured.get(id(kept.handle))
+        for variable, local in zip(self._model.trainable_variables, self.variables, strict=True):
+            handle = captured.get(id(local.handle))
             if handle is not None and handle.consumers():
-                raise ValueError(
-                    "A layer of a pipeline must take its weights from its own attributes, since each pass is given other ones. "
-                    f"Received: {variable_path(variable)!r}, which {handle.consumers()[0].name!r} reads by itself."
+                raise UnsupportedError(
+                    "A layer of a pipeline must read its weights through its own attributes, since each pass substitutes them.",
+                    weight=variable_path(variable),
+                    read_by=handle.consumers()[0].name,
                 )
 
 
-def _or_zero(gradient: Any, to: Any) -> Any:
-    return tf.zeros_like(to) if gradient is None and to.dtype.is_floating else gradient
+def _not_inlined(part: Callable[..., list[tf.Tensor]]) -> Callable[..., list[tf.Tensor]]:
+    """Wraps a function as one operation, which starts when all its inputs are ready.
 
-
-def _as_one(part: Any) -> Any:
-    """The function as one operation, which begins when all that it takes is there.
-
-    TensorFlow would put its operations between the others, where some run before weights are read that others of them take. It
-    forgets then that an update comes after that reading.
+    Inlined, some of its operations could run before the weights are read that others need, and TensorFlow would lose the
+    dependency of the update on that read.
     """
     return tf.function(part, autograph=False, experimental_attributes={"_noinline": True})
 
 
-def _needed(operations: Sequence[Any], given: set[str], is_kept: Callable[[Any], bool]) -> list[Any]:
-    """The tensors, each once, that operations come down to: those that are to be kept. What is given is not among them."""
-    found: dict[str, Any] = {}
+def _needed(operations: Sequence[tf.Operation], given: set[str], is_saved: Callable[[tf.Tensor], bool]) -> list[tf.Tensor]:
+    """The tensors that must be saved to run some operations, each once, without those that are given."""
+    found: dict[str, tf.Tensor] = {}
     waiting, seen = list(operations), set(operations)
     while waiting:
         for tensor in waiting.pop().inputs:
             if tensor.name in given or tensor.name in found or tensor.dtype == tf.resource or _is_weight(tensor, given):
                 continue
-            if is_kept(tensor):
+            if is_saved(tensor):
                 found[tensor.name] = tensor
             elif tensor.op not in seen:
                 seen.add(tensor.op)
@@ -152,9 +152,9 @@ def _needed(operations: Sequence[Any], given: set[str], is_kept: Callable[[Any],
     return list(found.values())
 
 
-def _is_weight(tensor: Any, given: set[str]) -> bool:
+def _is_weight(tensor: tf.Tensor, given: set[str]) -> bool:
     return tensor.op.type in _VIEWS and (tensor.op.inputs[0].name in given or _is_weight(tensor.op.inputs[0], given))
 
 
-def _split(tensors: Sequence[Any], first: int, second: int) -> tuple[list[Any], list[Any], list[Any]]:
+def _split(tensors: Sequence[tf.Tensor], first: int, second: int) -> tuple[list[tf.Tensor], list[tf.Tensor], list[tf.Tensor]]:
     return list(tensors[:first]), list(tensors[first : first + second]), list(tensors[first + second :])

@@ -1,4 +1,4 @@
-"""Whether a model treats each sample for itself, as it must to be given a batch in parts."""
+"""Checks that a model treats samples independently, which splitting a batch requires."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the ranks of a job may be divided into pipelines, and how long steps take then."""
+"""The cost model of pipelines: the layouts to divide ranks into pipelines, and their predicted step times."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from tfdist.plans.cost import Network
 from tfdist.plans.pipelines import pipelines_of
 from tfdist.plans.waiting import BACKWARD, mean_step_s
 
-_NOTHING_S = 1e-12
+_EPSILON_S = 1e-12
 
 
 class Profile(NamedTuple):
-    """What a model takes, and hands on."""
+    """The measured costs of a model."""
 
     layer_s: Sequence[float]  # forward and backward; only their proportions count
     layer_bytes: Sequence[float]  # of weights
-    row_bytes: Sequence[float]  # what a row is after each layer, where the model may be cut
-    fixed_s: float  # of a pass through the whole model and back without a row
-    row_s: float  # what each row adds
+    row_bytes: Sequence[float]  # of a sample's activations after each layer, where the model may be cut
+    fixed_s: float  # of a forward and a backward pass of an empty batch
+    row_s: float  # what each sample adds
 
     def with_step(self, batch: int, step_s: float) -> Profile:
-        """The same for a model whose steps in one process take as long as `fit` shows."""
+        """Scales the times to the step time that `fit` shows in one process."""
         factor = step_s / (self.fixed_s + batch * self.row_s)
         return self._replace(fixed_s=factor * self.fixed_s, row_s=factor * self.row_s)
 
 
 class Layout(NamedTuple):
-    """So many pipelines, which share the rows of a batch, and what is predicted of them."""
+    """A division of the ranks into data-parallel pipelines, with its predicted costs."""
 
     pipelines: int
     stages: int  # the ranks of each
-    microbatches: int  # of a pipeline's rows
+    microbatches: int  # of a pipeline's shard
     step_s: float
     weight_bytes: float  # of the largest stage
 
@@ -54,7 +54,7 @@ def predict_layouts(
     *,
     share_cores: bool = True,
 ) -> list[Layout]:
-    """All ways to divide the ranks into pipelines, and the number of micro-batches that is the fastest for each.
+    """All layouts to divide the ranks into pipelines, and the number of micro-batches that is the fastest for each.
 
     It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for `passes_s`.
     """
@@ -63,41 +63,41 @@ def predict_layouts(
     found = []
     for stages in range(1, min(ranks, len(profile.layer_s)) + 1):
         if ranks % stages == 0 and batch * stages >= ranks:
-            rows, tried = batch * stages / ranks, microbatches or [times * stages for times in (1, 2, 4, 8)]
-            counts = [count for count in tried if stages > 1 and count <= rows]
-            ways = [_predict(profile, rows, stages, count, host_of, network, share_cores) for count in counts or [1]]
-            found.append(min(ways, key=lambda layout: layout.step_s))
+            samples, tried = batch * stages / ranks, microbatches or [times * stages for times in (1, 2, 4, 8)]
+            counts = [count for count in tried if stages > 1 and count <= samples]
+            layouts = [_predict(profile, samples, stages, count, host_of, network, share_cores) for count in counts or [1]]
+            found.append(min(layouts, key=lambda layout: layout.step_s))
     return found
 
 
 def _predict(
-    profile: Profile, rows: float, stages: int, microbatches: int, host_of: Sequence[int], network: Network, share_cores: bool
+    profile: Profile, samples: float, stages: int, microbatches: int, host_of: Sequence[int], network: Network, share_cores: bool
 ) -> Layout:
     parts = list(itertools.pairwise([*partition(profile.layer_s, stages), len(profile.layer_s)]))
-    whole_s = profile.fixed_s + profile.row_s * rows / microbatches
+    whole_s = profile.fixed_s + profile.row_s * samples / microbatches
     costs = []
     for start, end in parts:
         time_s = whole_s * sum(profile.layer_s[start:end]) / sum(profile.layer_s)
-        sent_bytes = profile.row_bytes[end - 1] * rows / microbatches
+        sent_bytes = profile.row_bytes[end - 1] * samples / microbatches
         costs.append(StageCost((1 - BACKWARD) * time_s, BACKWARD * time_s, sent_bytes))
     pipelines = pipelines_of(len(host_of), stages)
     step_s = passes_s(eager_1f1b(stages, microbatches), costs, pipelines, host_of, network, share_cores=share_cores)
     weight_bytes = max(sum(profile.layer_bytes[start:end]) for start, end in parts)
-    sum_s = max(_sum_s(peers, host_of, weight_bytes, network) for peers in zip(*pipelines, strict=True))
-    # Of a pipeline, gradients are summed when all passes are over; without stages, meanwhile.
-    step_s = step_s + sum_s if stages > 1 else mean_step_s(len(host_of), step_s, 0.0, sum_s)
+    all_reduce_s = max(_all_reduce_s(peers, host_of, weight_bytes, network) for peers in zip(*pipelines, strict=True))
+    # A pipeline all-reduces after all passes; without stages, the all-reduce overlaps with the backward pass.
+    step_s = step_s + all_reduce_s if stages > 1 else mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
     return Layout(len(pipelines), stages, microbatches, step_s, weight_bytes)
 
 
-def _sum_s(ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network) -> float:
-    """Over the ranks that have the same stage."""
+def _all_reduce_s(ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network) -> float:
+    """The time of an all-reduce over the ranks that have the same stage."""
     places = [host_of[rank] for rank in ranks]
     hosts = [[number for number, place in enumerate(places) if place == host] for host in sorted(set(places))]
     return min(predict_s(hosts, math.ceil(size_bytes), network).values())
 
 
 class StageCost(NamedTuple):
-    """What a stage takes for a micro-batch, where nothing else runs."""
+    """The cost of a stage for one micro-batch, when nothing else runs."""
 
     forward_s: float
     backward_s: float
@@ -113,7 +113,7 @@ def passes_s(
     *,
     share_cores: bool = True,
 ) -> float:
-    """Plays the passes of a step: each rank makes those of its stage in their order, as soon as it has what they need.
+    """Simulates a step: each rank runs the passes of its stage in order, as soon as their inputs arrive.
 
     Messages from one host to another go one after the other. With `share_cores`, ranks of a host that compute at the same time are
     slower by as much; those on GPUs of their own are not.
@@ -128,17 +128,17 @@ def passes_s(
     of_stage = [[slot for slot in sorted(slots) if slot.stage == stage] for stage in range(len(costs))]
     left = {rank: collections.deque(of_stage[stage]) for ranks in pipelines for stage, rank in enumerate(ranks)}
     pipeline_of = {rank: ranks for ranks in pipelines for rank in ranks}
-    play = _Play(left, pipeline_of, costs, host_of, network, share_cores)
-    while play.go_on():
+    simulation = _Simulation(left, pipeline_of, costs, host_of, network, share_cores)
+    while simulation.advance():
         pass
-    return play.now_s
+    return simulation.now_s
 
 
 @dataclasses.dataclass
-class _Play:
-    """The ranks at a moment."""
+class _Simulation:
+    """The state of a discrete-event simulation."""
 
-    left: dict[int, collections.deque[Slot]]  # what each rank has not begun
+    left: dict[int, collections.deque[Slot]]  # the passes that each rank has not started
     pipeline_of: dict[int, Sequence[int]]
     costs: Sequence[StageCost]
     host_of: Sequence[int]
@@ -150,8 +150,8 @@ class _Play:
     arrives_s: dict[tuple[int, str, int], float] = dataclasses.field(default_factory=dict)
     link_free_s: dict[tuple[int, int], float] = dataclasses.field(default_factory=dict)
 
-    def go_on(self) -> bool:
-        """To the next moment at which a pass ends, or something arrives; whether there is one."""
+    def advance(self) -> bool:
+        """Advances to the next end of a pass or arrival of a message; returns whether there is one."""
         self._begin()
         busy = collections.Counter(self.host_of[rank] for rank in self.running)
         speeds = {rank: 1 / busy[self.host_of[rank]] if self.share_cores else 1.0 for rank in self.running}
@@ -163,7 +163,7 @@ class _Play:
         self.now_s += passed_s
         for rank, (slot, left_s) in list(self.running.items()):
             self.running[rank] = slot, left_s - passed_s * speeds[rank]
-            if self.running[rank][1] <= _NOTHING_S:
+            if self.running[rank][1] <= _EPSILON_S:
                 del self.running[rank]
                 self._send(rank, slot)
         return True
@@ -173,10 +173,10 @@ class _Play:
             if rank not in self.running and slots and self._is_ready(rank, slots[0]):
                 slot = slots.popleft()
                 cost = self.costs[slot.stage]
-                self.running[rank] = slot, max(_NOTHING_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s)
+                self.running[rank] = slot, max(_EPSILON_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s)
 
     def _is_ready(self, rank: int, slot: Slot) -> bool:
-        """Whether a pass has what it needs of another stage; that of its own stage comes before it anyway."""
+        """Whether a pass has its input from another stage; the passes of its own stage are in order anyway."""
         first = 0 if slot.direction == FORWARD else len(self.costs) - 1
         return slot.stage == first or self.arrives_s.get((rank, slot.direction, slot.minibatch), math.inf) <= self.now_s
 

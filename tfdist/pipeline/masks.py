@@ -1,5 +1,7 @@
 """The masks that cross from one stage to another."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -8,8 +10,8 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.comm.process_group import group_of
-from tfdist.pipeline.layers.keras_versions import call_with_weights
-from tfdist.pipeline.layers.masks import mask_of
+from tfdist.errors import UnsupportedError
+from tfdist.pipeline.layers.keras_versions import call_with_weights, mask_of
 
 
 class StageMasks(NamedTuple):
@@ -28,9 +30,6 @@ def find_masks(
 
     Returns:
         The masks of each stage, and the specs of all masks.
-
-    Raises:
-        ValueError: If a mask reaches the loss, or is no dense tensor.
     """
     found, mask_specs = [StageMasks({}, {}) for _ in stages], list[tf.TensorSpec]()
 
@@ -64,10 +63,8 @@ def find_masks(
 
 def _spec_of(mask: tf.Tensor) -> tf.TensorSpec:
     if not isinstance(mask, tf.Tensor) or not mask.shape.rank:
-        raise ValueError(
-            "A mask goes from stage to stage only as a dense tensor of known rank. Give `balance` as a list that keeps the layers "
-            f"that need it with the one that makes it. Received: the mask {mask}."
-        )
+        message = "Only dense masks of known rank can cross stages: give `balance` as a list that keeps this one in a stage."
+        raise UnsupportedError(message, mask=str(mask))
     return tf.TensorSpec([None, *mask.shape[1:]], mask.dtype)
 
 
@@ -75,8 +72,9 @@ def _check_outputs(outputs: list[tf.Tensor]) -> None:
     """Keras divides a masked loss by the unmasked positions of the whole batch, which a micro-batch does not know."""
     for number, output in enumerate(outputs):
         if mask_of(output) is not None:
-            raise ValueError(
+            raise UnsupportedError(
                 "A mask does not reach the loss of a pipeline: padding would be trained on. End the model with a layer whose "
-                "`compute_mask` returns None, and give padding a `sample_weight` of 0. Received: "
-                f"a mask on output {number}, of shape {tuple(output.shape)}."
+                "`compute_mask` returns None, and give padding a `sample_weight` of 0.",
+                masked_output=number,
+                shape=tuple(output.shape),
             )

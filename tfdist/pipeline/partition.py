@@ -1,35 +1,29 @@
-"""Where a model is cut into stages: a pure solver."""
+"""The solver that partitions layers into stages."""
 
 import itertools
 from collections.abc import Sequence
 
+from tfdist.errors import InvalidArgumentError
+
 
 def partition(costs: Sequence[float], stages: int) -> list[int]:
-    """Cuts a row of layers so that the slowest stage is as fast as can be.
+    """Partitions a sequence of layers so as to minimize the cost of the slowest stage.
 
     ```
     best(n, k) = min over m < n of max(best(m, k - 1), costs[m] + ... + costs[n - 1])
     ```
 
-    Of cuts that are equally good for the slowest stage, the one whose sum of squares is least is taken, so that the others are
-    balanced too.
-
-    Args:
-        costs: The time, or the parameters, of each layer, 0 or more.
-        stages: How many, from 1 to the number of layers.
+    Ties go to the least sum of squares, which balances the other stages too.
 
     Returns:
-        The first layer of each stage; the first is 0.
-
-    Raises:
-        ValueError: If there are more stages than layers.
+        The index of each stage's first layer; the first is 0.
 
     Example:
         >>> partition([1.0, 1.0, 4.0, 1.0, 1.0, 1.0], 3)
         [0, 2, 3]
     """
     if not 1 <= stages <= len(costs):
-        raise ValueError(f"Each stage has a layer or more. Received: stages={stages}, layers={len(costs)}.")
+        raise InvalidArgumentError("Each stage needs at least one layer: use fewer stages.", stages=stages, layers=len(costs))
     before = [0.0, *itertools.accumulate(costs)]
     # For the first n layers in k stages: the slowest stage, the sum of squares, and the starts of the stages.
     best: dict[int, tuple[float, float, list[int]]] = {0: (0.0, 0.0, [])}

@@ -1,80 +1,80 @@
-"""Passes of stages, and what waits between them."""
+"""The forward and backward passes of stages, and the queues between them."""
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import tensorflow as tf
 
+from tfdist.pipeline.links import Minibatch
 from tfdist.pipeline.stages import Batch, Stages
 
 State = dict[str, list[list[Any]]]
 
 
 def no_minibatches(stages: int) -> State:
-    """What there is between so many stages when they are empty."""
-    return {name: [[] for _ in range(stages)] for name in ("waiting", "kept", "back")}
+    """The queues of an empty pipeline."""
+    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back")}
 
 
 class Passes:
-    """Runs passes of this process's stages, in a `tf.function`; those of other ranks' stages are theirs.
-
-    They change the state, which has by stage as follows; so many minibatches `together` have one loss.
+    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has three queues.
 
     ```
-    waiting[k]    what stage k will take next
-    kept[k]       what its backward passes will need, oldest first
-    back[k]       gradients of what it has made, oldest first
+    waiting[k]    the inputs of its next forward passes
+    saved[k]      the tensors saved for its backward passes, oldest first
+    back[k]       the gradients of its outputs, oldest first
     ```
     """
 
     def __init__(self, stages: Stages, state: State, together: int = 1) -> None:
         self._stages, self._state, self._together = stages, state, together
-        self._done: dict[int, list[Any]] = {}
-        self._ended: list[Any] = []
+        self._done: dict[int, list[tf.Operation]] = {}
+        self._ended: list[Minibatch] = []
 
-    def after_last(self, k: int) -> Any:
-        """What is made in here runs after the last pass that kept stage k busy."""
+    def after_last(self, k: int) -> AbstractContextManager[None]:
+        """A context whose operations run after the last pass that occupied stage k."""
         return tf.control_dependencies(self._done.get(self._busy(k), []))
 
-    def enter(self, batch: Batch, share: Any, part: Any = 1.0) -> None:
-        """Hands a minibatch to the pipeline; see `Stages.enter`."""
+    def enter(self, batch: Batch, share: tf.Tensor, part: float | tf.Tensor = 1.0) -> None:
+        """Queues a minibatch for the first stage."""
         self._state["waiting"][self._stages.own.start].append(self._stages.enter(batch, share, part))
 
-    def forward(self, k: int, weights: Sequence[Any], kept_weights: Sequence[Any] = ()) -> None:
-        """The next minibatch through stage k; `kept_weights` are for its backward pass."""
+    def forward(self, k: int, weights: Sequence[tf.Tensor], stashed_weights: Sequence[tf.Tensor] = ()) -> None:
+        """Runs the next minibatch through stage k; `stashed_weights` are stashed for its backward pass."""
         stages, minibatch = self._stages, self._state["waiting"][k].pop(0)
         if k == stages.own.start and k:
-            minibatch = stages.line.take_forward(minibatch)
+            minibatch = stages.neighbors.receive_forward(minibatch)
         with self.after_last(k):
-            minibatch, kept = stages.forward(k, minibatch, weights)
+            minibatch, saved = stages.forward(k, minibatch, weights)
         self._done[self._busy(k)] = [tensor.op for tensor in minibatch["tensors"].values()]
-        self._state["kept"][k].append({"kept": kept, "weights": list(kept_weights)})
+        self._state["saved"][k].append({"saved": saved, "weights": list(stashed_weights)})
         if k + 1 == len(stages):
-            self._turn(minibatch)
+            self._compute_loss(minibatch)
         elif k + 1 in stages.own:
             self._state["waiting"][k + 1].append(minibatch)
         else:
-            self._done[self._busy(k)] = [stages.line.send_forward(minibatch)]
+            self._done[self._busy(k)] = [stages.neighbors.send_forward(minibatch)]
 
-    def backward(self, k: int, weights: Sequence[Any]) -> list[Any]:
-        """The oldest minibatch back through stage k: the gradients of its variables."""
-        stages, entry = self._stages, self._state["kept"][k].pop(0)
-        back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.line.take_backward()
+    def backward(self, k: int, weights: Sequence[tf.Tensor]) -> list[tf.Tensor | None]:
+        """Runs the oldest minibatch backward through stage k; returns the gradients of its variables."""
+        stages, entry = self._stages, self._state["saved"][k].pop(0)
+        back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.neighbors.receive_backward()
         with self.after_last(k):
-            back, gradients = stages.backward(k, back, entry["kept"], entry["weights"] or weights)
+            back, gradients = stages.backward(k, back, entry["saved"], entry["weights"] or weights)
         self._done[self._busy(k)] = [gradient.op for gradient in gradients if gradient is not None]
         if k - 1 in stages.own:
             self._state["back"][k - 1].append(back)
         elif k:
-            self._done[self._busy(k)] = [stages.line.send_backward(back)]
+            self._done[self._busy(k)] = [stages.neighbors.send_backward(back)]
         return gradients
 
     def _busy(self, k: int) -> int:
-        """What makes one pass after the other: each stage, or a rank, since others wait for the first of its messages."""
-        return k if self._stages.line is None else self._stages.own.start
+        """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for its first message."""
+        return k if self._stages.neighbors is None else self._stages.own.start
 
-    def _turn(self, minibatch: Any) -> None:
+    def _compute_loss(self, minibatch: Minibatch) -> None:
         self._ended.append(minibatch)
         if len(self._ended) == self._together:
-            self._state["back"][-1] += self._stages.turn_together(self._ended)
+            self._state["back"][-1] += self._stages.loss_gradients_together(self._ended)
             self._ended = []

@@ -1,10 +1,12 @@
 """A Keras model whose layers run on several devices, several minibatches at a time."""
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 import json
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,13 +20,13 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import stage_starts
-from tfdist.pipeline.checks import check_same_number, check_stages, check_strategy
 from tfdist.pipeline.cut import cut
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_on_devices, copy_weights
@@ -32,7 +34,7 @@ from tfdist.pipeline.layers.graph import inputs_of, layer_calls, output_names, o
 from tfdist.pipeline.layers.keras_versions import build_metrics, has_own_train_step
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.stage_ranks import stage_ranks
-from tfdist.pipeline.stages import Stages
+from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
 
 _log = logging.getLogger(__name__)
@@ -47,7 +49,7 @@ class PipelineModel(keras.Model):
     "gpipe"      the micro-batches of one batch forward, then backward, then one update     the plain model's weights
     "1f1b"       the same, each backward as soon as it can be: few activations wait; a loss looks at a micro-batch
     others       a forward pass of a new minibatch and a backward pass of an old one in turns; each stage updates W after each
-                 backward pass, while later minibatches are under way:
+                 backward pass, while later minibatches are in flight:
     "stale"      all passes with W as it is
     "stash"      the backward pass with the W of its forward pass                           N - k copies of W on stage k of N
     "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends    s: updates until then; v: momentum
@@ -57,23 +59,22 @@ class PipelineModel(keras.Model):
     of the minibatches that have come to the last stage. Use `compile(steps_per_execution=)` above 1: stages then begin the next
     minibatch while others are still at this one.
 
-    Under a `HierarchicalStrategy(pipelined=True)` each process has a pipeline over its devices, trains on its rows of each batch,
-    and gradients are summed over processes stage by stage. With `pipelined=4` each pipeline goes over 4 ranks, of which each has
-    a stage for each of its devices, and alone the weights of these while an epoch runs; between epochs all have all.
+    Under a `HierarchicalStrategy(pipelined=True)` each process has a pipeline over its devices, trains on its shard of each batch,
+    and gradients are all-reduced stage by stage. With `pipelined=4` each pipeline spans 4 ranks, each with one stage a device.
+    During an epoch a rank holds only the weights of its stages; between epochs all ranks have all weights.
 
     Args:
         model: A Sequential model with an Input, or a Functional one. It is left alone until `unpipelined`.
         devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
         schedule: One of those above. Defaults to `"spectrain"`.
         microbatches: Those of a batch, for "gpipe" and "1f1b", 1 or more. Defaults to the number of stages.
-        balance: What is made even: "time", measured here, "parameters", or a list of the number of layers of each stage.
+        balance: What is balanced: "time", measured here, "parameters", or a list of the number of layers of each stage.
             Defaults to `"time"`.
-        recompute: Whether activations are computed again in the backward pass, which saves the memory that they take in between.
-            Defaults to `False`.
+        recompute: Whether activations are recomputed in the backward pass, which saves their memory. Defaults to `False`.
 
     Raises:
         ValueError: If the model cannot be cut, there are more stages than layers, or an argument is not known; in `fit`, if the
-            optimizer does not go with the schedule.
+            optimizer does not support the schedule.
 
     Example:
         >>> layers = [keras.layers.Dense(4, activation="relu") for _ in range(4)]
@@ -89,63 +90,69 @@ class PipelineModel(keras.Model):
 
     def __init__(
         self,
-        model: Any,
+        model: keras.Model,
         devices: Sequence[str] | int | None = None,
         schedule: str = "spectrain",
         microbatches: int | None = None,
         balance: str | Sequence[int] = "time",
         recompute: bool = False,
-        **kwargs: Any,
+        **kwargs: object,
     ) -> None:
         super().__init__(**kwargs)
         check_known("schedule", schedule, SCHEDULES)
         if microbatches is not None and microbatches < 1:
-            raise ValueError(f"`microbatches` must be 1 or more. Received: microbatches={microbatches}.")
+            raise InvalidArgumentError("`microbatches` must be 1 or more.", microbatches=microbatches)
         patch_model_methods()
         strategy = tf.distribute.get_strategy()
-        check_strategy(strategy)
+        if (replicas := strategy.num_replicas_in_sync // getattr(strategy, "size", 1)) > 1:
+            message = "A process holds one pipeline, not several replicas: use tfdist.HierarchicalStrategy(pipelined=True)."
+            raise UnsupportedError(message, strategy=type(strategy).__name__, local_replicas=replicas)
         check_compatible({Feature.PIPELINE: True, Feature.CUSTOM_STEP: has_own_train_step(model) and type(model).__name__})
-        self.schedule, self.recompute = schedule, recompute
+        self.schedule, self.recompute, group = schedule, recompute, group_of(strategy)
         self.has_strategy = tf.distribute.has_strategy()
-        places = stage_devices(devices, strategy.devices if getattr(strategy, "pipelined", False) else default_devices())
+        placement = stage_devices(devices, strategy.devices if getattr(strategy, "pipelined", False) else default_devices())
         owners = stage_ranks(strategy)
         if owners is not None:
-            places = places * len(owners.pipelines[0])
-        if len(places) == 1 and group_of(strategy).rank == 0:
+            placement = placement * len(owners.pipelines[0])
+        if len(placement) == 1 and group.rank == 0:
             notice(
                 _log,
                 "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain model does.%s",
-                places[0],
-                " HierarchicalStrategy(pipelined=2) makes stages of processes." if group_of(strategy).size > 1 else "",
+                placement[0],
+                " HierarchicalStrategy(pipelined=2) makes stages of processes." if group.size > 1 else "",
             )
-        self.microbatches = microbatches or len(places)
+        self.microbatches = microbatches or len(placement)
         calls = layer_calls(model)
-        if group_of(strategy).rank == 0 and ((schedule in PLANS and self.microbatches > 1) or group_of(strategy).size > 1):
+        if group.rank == 0 and ((schedule in PLANS and self.microbatches > 1) or group.size > 1):
             warn_of_batch_dependence(model)
-        # The first rank's cut is that of all: measured times differ, and others that measure would slow it down.
-        measures = balance != "time" or group_of(strategy).rank == 0
-        measured = json.dumps(stage_starts(model, len(places), balance if measures else "parameters"))
-        starts = json.loads(group_of(strategy).broadcast_bytes(measured.encode()))
-        check_same_number(len(starts), places)
+        # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it down.
+        measures = balance != "time" or group.rank == 0
+        measured = json.dumps(stage_starts(model, len(placement), balance if measures else "parameters"))
+        starts = json.loads(group.broadcast_bytes(measured.encode()))
+        if len(starts) != len(placement):
+            message = "All ranks of a pipeline need the same number of devices."
+            raise InvalidArgumentError(message, stages_of_rank_0=len(starts), stages=len(placement))
         sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
-        # What other ranks train has no place on this one's device.
-        own = range(len(places)) if owners is None else owners.stages(len(places))
-        homes = [place if k in own else "CPU:0" for k, place in enumerate(places) for _ in range(sizes[k])]
+        # The stages of other ranks stay off this rank's devices.
+        own = range(len(placement)) if owners is None else owners.stages(len(placement))
+        homes = [place if k in own else "CPU:0" for k, place in enumerate(placement) for _ in range(sizes[k])]
         device_of = {call.layer.name: home for call, home in zip(calls, homes, strict=True)}
-        # In the scope of a strategy with one replica a process, variables would all be where that is.
+        # In the scope of a strategy with one replica a process, all variables would be on that replica's device.
         self.model = copy_on_devices(model, device_of, getattr(strategy.extended, "placing_on", tf.device))
         self.output_names = output_names(self.model)
         parts = cut(self.model, starts)
-        if owners is not None:
-            check_stages([part.model for part in parts.parts])
+        for stage, part in enumerate(parts.parts):
+            if owners is not None and not part.model.trainable_variables:
+                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or give `balance` as a list."
+                raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers[1:]])
         # Keras would count the weights and losses of what it finds in attributes twice.
-        self._hidden = SimpleNamespace(plain=model, devices=places, cut=parts, owners=owners, sizes=sizes)
-        self._hidden.engine = self._hidden.iterator = None
+        self._hidden = SimpleNamespace(plain=model, devices=placement, cut=parts, owners=owners, sizes=sizes)
+        self._hidden.runner = self._hidden.iterator = None
         self._hidden.ahead, self._hidden.trained = (None, None), set(map(id, model.trainable_weights))
-        self._extra_losses: list[Any] | None = None
+        self._extra_losses: list[tf.Tensor] | None = None
         self.built = True
 
-    def call(self, inputs: Any, training: Any = None) -> Any:
+    def call(self, inputs: object, training: bool | None = None) -> object:
         tensors = dict(zip(self._hidden.cut.inputs, inputs_of(self.model, inputs), strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
             given = [tensors[i] for i in part.uses]
@@ -155,7 +162,7 @@ class PipelineModel(keras.Model):
         return outputs_like(self.model, [tensors[i] for i in self._hidden.cut.outputs])
 
     @property
-    def losses(self) -> Any:
+    def losses(self) -> list[tf.Tensor]:
         return super().losses if self._extra_losses is None else self._extra_losses
 
     def tfdist_features(self) -> Features:
@@ -171,33 +178,34 @@ class PipelineModel(keras.Model):
 
     @property
     def minibatches_under_way(self) -> int:
-        """How many minibatches are between their first and their last pass; 0 outside of an epoch."""
-        return 0 if self._hidden.engine is None else int(self._hidden.engine.minibatches_under_way)
+        """The number of minibatches in flight; 0 outside of an epoch."""
+        return 0 if self._hidden.runner is None else int(self._hidden.runner.minibatches_under_way)
 
     @property
     def waiting_weight_bytes(self) -> int:
-        """The size of the copies of weights that wait for a backward pass, beside the variables; not 0 with "stash" only."""
-        return 0 if self._hidden.engine is None else int(self._hidden.engine.waiting_weight_bytes)
+        """The size of the weights that are stashed for backward passes; 0 unless the schedule is "stash"."""
+        return 0 if self._hidden.runner is None else int(self._hidden.runner.waiting_weight_bytes)
 
-    def compile(self, optimizer: Any = "rmsprop", *args: Any, **kwargs: Any) -> None:
+    def compile(self, optimizer: str | keras.optimizers.Optimizer = "rmsprop", *args: object, **kwargs: object) -> None:
         if set(map(id, self._hidden.plain.trainable_weights)) != self._hidden.trained:
-            raise ValueError(
-                "A pipeline trains a copy of the model that it was given: to freeze or unfreeze layers of that, make a new one, "
-                f"PipelineModel(model.unpipelined()). Received: {self._hidden.plain.name!r} with other trainable weights."
+            raise UnsupportedError(
+                "A pipeline trains a copy of its model: after freezing or unfreezing layers of the original, create a new one "
+                "with PipelineModel(model.unpipelined()).",
+                changed_model=self._hidden.plain.name,
             )
         super().compile(optimizer, *args, **{**kwargs, "jit_compile": False})
-        self._hidden.engine = None
+        self._hidden.runner = None
 
-    def compile_from_config(self, config: dict[str, Any]) -> None:
+    def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))
         build(self.optimizer, list(self.model.trainable_variables))
 
-    def unpipelined(self) -> Any:
-        """The model that this one was made of, with the weights of now."""
+    def unpipelined(self) -> keras.Model:
+        """Returns the original model, with the current weights."""
         copy_weights(self.model, self._hidden.plain)
         return self._hidden.plain
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {
             "name": self.name,
             "model": keras.saving.serialize_keras_object(self._hidden.plain),
@@ -210,46 +218,44 @@ class PipelineModel(keras.Model):
         }
 
     @classmethod
-    def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Any:
+    def from_config(cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None) -> PipelineModel:
         plain = keras.saving.deserialize_keras_object(config["model"], custom_objects=custom_objects)
         if not plain.built:  # Keras would build a Sequential model later
             plain.build(config["model"]["build_config"]["input_shape"])
         return cls(plain, **{name: value for name, value in config.items() if name != "model"})
 
-    def make_train_function(self, force: bool = False) -> Any:
+    def make_train_function(self, force: bool = False) -> Callable[[Iterator[object]], dict[str, tf.Tensor]]:
         if getattr(self, "train_function", None) is not None and not force:
             return self.train_function
         if self.minibatches_under_way == 0:
-            self._hidden.engine = None  # a callback wants the step to be traced again
-        self.train_function: Any = self._train_on_next
+            self._hidden.runner = None  # a callback wants the step to be traced again
+        self.train_function: Callable[[Iterator[object]], dict[str, tf.Tensor]] = self._train_on_next
         return self.train_function
 
-    # A step ----------------------------------------------------------------------------------------------------------------
-
-    def _train_on_next(self, iterator: Any) -> dict[str, Any]:
+    def _train_on_next(self, iterator: Iterator[object]) -> dict[str, tf.Tensor]:
         batches, is_last = self._next_batches(iterator)
-        engine, owners = self._get_engine(batches[0]), self._hidden.owners
+        runner, owners = self._get_runner(batches[0]), self._hidden.owners
         if iterator is not self._hidden.iterator:
-            engine.begin()
+            runner.begin()
             if owners is not None:
                 owners.begin_epoch([part.model.variables for part in self._hidden.cut.parts], self.optimizer)
         self._hidden.iterator = iterator
-        engine.train(batches)
+        runner.train(batches)
         if is_last:
             self.tfdist_end_epoch()
         return self.get_metrics_result()
 
     def tfdist_end_epoch(self) -> None:
-        """Lets minibatches that are under way end, and gives all ranks all weights; `fit` calls it, whatever ends an epoch."""
+        """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an epoch ends."""
         if self._hidden.iterator is None:
             return
         self._hidden.iterator = None
-        self._hidden.engine.finish()
+        self._hidden.runner.finish()
         if self._hidden.owners is not None:
             self._hidden.owners.end_epoch()
 
-    def _next_batches(self, iterator: Any) -> tuple[list[Any], bool]:
-        """Those that Keras wants trained on at once, and whether the epoch ends with them."""
+    def _next_batches(self, iterator: Iterator[object]) -> tuple[list[Batch], bool]:
+        """The batches of one execution, and whether the epoch ends with them."""
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator)) for _ in range(count)], is_last
@@ -260,34 +266,34 @@ class PipelineModel(keras.Model):
             raise StopIteration
         return [self._unpack(batch) for batch, _ in found], found[-1][1]
 
-    def _unpack(self, batch: Any) -> Any:
+    def _unpack(self, batch: object) -> Batch:
         local, owners = self.distribute_strategy.experimental_local_results, self._hidden.owners
         if owners is not None and owners.place == 0 and self.distribute_strategy.check_input != "off":
-            # What the first stages read is trained on; of several pipelines, each has a part.
+            # Only the batches of the first stages are trained on, each pipeline taking a shard.
             self.distribute_strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
         return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
 
-    def _get_engine(self, batch: Any) -> Any:
-        if self._hidden.engine is None:
+    def _get_runner(self, batch: Batch) -> MicrobatchRunner | AsyncRunner:
+        if self._hidden.runner is None:
             check_compatible(self.tfdist_features(), optimizer_features(self.optimizer))
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
                 build(self.optimizer, list(self.model.trainable_variables))
             with _without_advice():
-                self.distribute_strategy.run(self._make_engine, args=(batch,))
-        return self._hidden.engine
+                self.distribute_strategy.run(self._create_runner, args=(batch,))
+        return self._hidden.runner
 
-    def _make_engine(self, batch: Any) -> None:
+    def _create_runner(self, batch: Batch) -> None:
         build_metrics(self, batch)
         stages = Stages(self)
         if self.schedule in PLANS:
-            self._hidden.engine = MicrobatchRunner(stages, self.optimizer, self.microbatches, self.schedule)
+            self._hidden.runner = MicrobatchRunner(stages, self.optimizer, self.microbatches, self.schedule)
         else:
-            self._hidden.engine = AsyncRunner(stages, self.optimizer, self.schedule)
+            self._hidden.runner = AsyncRunner(stages, self.optimizer, self.schedule)
 
 
-def _read_ahead(iterator: Any) -> Iterator[tuple[Any, bool]]:
+def _read_ahead(iterator: Iterator[object]) -> Iterator[tuple[object, bool]]:
     """Each batch, and whether it is the last one."""
     batch = next(iterator, None)
     while batch is not None:
@@ -298,7 +304,7 @@ def _read_ahead(iterator: Any) -> Iterator[tuple[Any, bool]]:
 
 @contextlib.contextmanager
 def _without_advice() -> Iterator[None]:
-    """TensorFlow warns that a strategy is slow outside of a `tf.function`, which this is once."""
+    """Silences TensorFlow's warning that a strategy is slow outside of a `tf.function`; it runs so only once."""
     logger = tf.get_logger()
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -1,4 +1,4 @@
-"""When which stage works on which minibatch: pure plans."""
+"""Pipeline schedules: which stage runs which pass at which clock."""
 
 import collections
 import functools
@@ -33,7 +33,7 @@ class Staleness(NamedTuple):
 
 
 def gpipe(stages: int, minibatches: int) -> list[Slot]:
-    """All forward passes, then all backward passes, then one update.
+    """GPipe: all forward passes of a batch's micro-batches, then all backward passes, then one update.
 
     ```
     3 stages, 2 minibatches        clock  0   1   2   3   4   5   6   7
@@ -41,10 +41,6 @@ def gpipe(stages: int, minibatches: int) -> list[Slot]:
                                        1  .   F0  F1  .   .   B0  B1  .
                                        2  .   .   F0  F1  B0  B1  .   .
     ```
-
-    Args:
-        stages: Their number, 1 or more.
-        minibatches: The micro-batches of one batch, 1 or more.
 
     Example:
         >>> print(draw(gpipe(2, 2)))
@@ -61,16 +57,12 @@ def gpipe(stages: int, minibatches: int) -> list[Slot]:
 
 
 def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
-    """Each stage in turns: a forward pass of a new minibatch, and the backward pass of an old one, with its update.
+    """Asynchronous 1F1B: each stage alternates a new minibatch's forward pass with an old one's backward pass and update.
 
     ```
     forward of minibatch i on stage k     at clock 2 i + k
     backward                              at clock 2 i + 2 N - 1 - k        N: stages
     ```
-
-    Args:
-        stages: Their number, 1 or more.
-        minibatches: How many run through between filling and draining, 1 or more.
 
     Example:
         >>> print(draw(one_forward_one_backward(3, 4)))
@@ -89,18 +81,14 @@ def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
 
 
 def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
-    """A forward and a backward pass in turns, after as many forward passes as hide the time on the wire; then one update.
+    """Synchronous 1F1B: passes alternate after enough forward passes to hide the communication; then one update.
 
     ```
     stage k begins with 2 (N - k) - 1 forward passes        N: stages
     ```
 
-    So many micro-batches wait there for their backward pass at the most, however many a batch has. With N - k of them, a stage
+    At most that many micro-batches wait there for their backward pass, however many a batch has. With N - k of them, a stage
     would need each gradient at the moment when the next stage has it.
-
-    Args:
-        stages: Their number, 1 or more.
-        minibatches: The micro-batches of one batch, 1 or more.
 
     Example:
         >>> print(draw(eager_1f1b(2, 4)))
@@ -131,7 +119,7 @@ def _in_turns(first: int, minibatches: int) -> Iterator[tuple[str, int]]:
 
 
 def _needs(stage: int, direction: str, minibatch: int, stages: int) -> set[tuple[int, str, int]]:
-    """The pass of another stage that comes before this one."""
+    """The pass of another stage on which this one depends."""
     before = stage - 1 if direction == FORWARD else stage + 1
     return {(before, direction, minibatch)} if 0 <= before < stages else set()
 
@@ -139,9 +127,7 @@ def _needs(stage: int, direction: str, minibatch: int, stages: int) -> set[tuple
 def count_staleness(plan: Callable[[int, int], Sequence[Slot]], stages: int) -> Staleness:
     """Counts, for a minibatch in the middle of many, the updates between each of its passes and its end.
 
-    Args:
-        plan: Makes the slots for a number of stages and minibatches; each backward pass ends with an update of its stage.
-        stages: The number of stages.
+    `plan` returns the slots for a number of stages and minibatches; each backward pass ends with an update of its stage.
 
     Example:
         >>> count_staleness(one_forward_one_backward, 4)
@@ -182,7 +168,7 @@ def round_passes(stages: int) -> tuple[Slot, ...]:
 
 
 def active_passes(stages: int, number: int, last: int | None) -> tuple[Slot, ...]:
-    """Those of round `number` in which there is a minibatch; `last` is the last one before the pipeline drains, if it has come."""
+    """The passes of round `number` that have a minibatch; `last` is the final minibatch, once the pipeline drains."""
     return tuple(slot for slot in round_passes(stages) if 0 <= number - slot.clock // 2 <= (number if last is None else last))
 
 

@@ -1,9 +1,14 @@
-"""Ranks that are the stages of pipelines."""
+"""The updater of a pipeline over ranks."""
+
+from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+import tensorflow as tf
 
 from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.channels import Inbox, Outbox
@@ -14,21 +19,21 @@ from tfdist.step.runner import runner_of, StepRunner
 
 
 class Link(NamedTuple):
-    """How a rank reaches a neighbour."""
+    """The channels to and from a neighboring rank."""
 
     outbox: Outbox
     inbox: Inbox
 
 
 class StageRanks(PartitionedUpdater):
-    """Each rank has the weights of its stages, and what the optimizer keeps for them, while an epoch runs; then all have all.
+    """During an epoch, each rank holds only the weights and optimizer state of its stages; they are gathered afterwards.
 
     Attributes:
         pipelines: The ranks of each pipeline, in the order of stages.
         pipeline: Which of them this rank is in.
         before: The link to the rank before; None on the first one.
         after: That to the next one; None on the last one.
-        epoch: How many epochs were begun, by which messages of one that was interrupted are known.
+        epoch: The number of started epochs, which identifies the messages of an interrupted one.
     """
 
     def __init__(self, runner: StepRunner, backend: Backend, size: int) -> None:
@@ -50,19 +55,19 @@ class StageRanks(PartitionedUpdater):
             elif there.size == 2:
                 self.before = Link(Outbox(back), Inbox(there))
         self.epoch = 0
-        self._weights: list[Any] = []
+        self._weights: list[tf.Variable] = []
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         """Ends an epoch that was interrupted; a pipeline itself gives the optimizer the gradients of its own stages."""
         self.end_epoch()
 
     def stages(self, count: int) -> range:
-        """Which ones of so many stages this rank has."""
+        """This rank's stages, out of `count`."""
         each = count // len(self.pipelines[0])
         return range(self.place * each, (self.place + 1) * each)
 
-    def begin_epoch(self, stages: Sequence[Sequence[Any]], optimizer: Any) -> None:
-        """Leaves each rank the variables of its stages, and the slots that the optimizer has made for them."""
+    def begin_epoch(self, stages: Sequence[Sequence[tf.Variable]], optimizer: keras.optimizers.Optimizer) -> None:
+        """Frees the weights and optimizer state of other ranks' stages."""
         self.epoch += 1
         self._weights = [unwrap(variable) for variables in stages for variable in variables]
         for stage, variables in enumerate(stages):
@@ -71,25 +76,25 @@ class StageRanks(PartitionedUpdater):
         self.release(optimizer)
 
     def end_epoch(self) -> None:
-        """Gives all ranks all weights: to validate, to save, and for callbacks to see."""
+        """Gathers all weights on all ranks, for validation, saving and callbacks."""
         self._gather(self._weights)
         self._weights = []
 
-    def release(self, optimizer: Any) -> None:
-        if self._weights:  # before an epoch, nobody knows which rank has what
+    def release(self, optimizer: keras.optimizers.Optimizer) -> None:
+        if self._weights:  # owners are assigned when an epoch starts
             super().release(optimizer)
 
-    def _held(self, optimizer: Any) -> list[tuple[Any, Any]]:
+    def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
         return [*((weight, weight) for weight in self._weights), *super()._held(optimizer)]
 
-    def sum_over_pipelines(self, tensors: Sequence[Any]) -> list[Any]:
-        """Adds up tensors of one dtype over the ranks that have the same stages."""
+    def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """All-reduces tensors of one dtype over the ranks that have the same stages."""
         if len(self.pipelines) == 1 or not tensors:
             return list(tensors)
         return self._runner.exchange_dense(tensors, within=self._peers)
 
 
-def stage_ranks(strategy: Any) -> StageRanks | None:
+def stage_ranks(strategy: tf.distribute.Strategy) -> StageRanks | None:
     """The ranks of a strategy as stages; None if each process has whole pipelines."""
     found = runner_of(strategy).updater
     return found if isinstance(found, StageRanks) else None

@@ -1,87 +1,89 @@
 """The stages of a model, one pass at a time."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import hide_batch_size
 from tfdist.data.batches import count_samples, empty_like, take_shard
+from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut, spec_of
 from tfdist.pipeline.layers.graph import inputs_of
 from tfdist.pipeline.layers.keras_versions import apply_as_step, loss_of, loss_scale, rescale, update_metrics
-from tfdist.pipeline.links import Line
+from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.runner import runner_of
 
-Batch = tuple[Any, Any, Any]
+Batch = tuple[object, object, object]
+_Result = TypeVar("_Result")
 
 
 class Stages:
-    """What minibatches of a compiled `PipelineModel` run through, as parts of a `tf.function`.
+    """The stages of a compiled `PipelineModel`, whose passes are traced into a `tf.function`.
 
-    Under a strategy each rank has all of them, which work on the rank's rows of each minibatch, and its optimizer sums the
-    gradients; or each rank of a pipeline has some, which work on all rows of the pipeline.
+    Under a strategy, either each rank has all stages and a shard of each minibatch, and its optimizer all-reduces the gradients;
+    or each rank of a pipeline has some stages, which work on the pipeline's shard.
 
     Attributes:
-        own: Those of this process.
-        line: Reaches the stages of other ranks.
+        own: The stages of this process.
+        neighbors: The adjacent ranks of a pipeline over ranks.
     """
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: keras.Model) -> None:
         self._model, self._strategy = model, model.distribute_strategy
         self._replicas = int(self._strategy.num_replicas_in_sync)
         self._cut: Cut = model._hidden.cut
         self._owners: StageRanks | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
-        self.line: Any = None if self._owners is None else Line(self._owners, self._cut, self.own)
+        self.neighbors: Any = None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
         self._compiled = {k: CompiledStage(self._cut, k, model._hidden.devices[k], model.recompute) for k in self.own}
-        self._like: Any = None
+        self._like: object = None
 
     def __len__(self) -> int:
         return len(self._cut.parts)
 
     def order(self, plan: Callable[[int, int], Sequence[Slot]], minibatches: int) -> list[Slot]:
-        """This process's passes of a batch. A rank goes through all its stages at once, since other ranks wait for the last."""
+        """This process's passes of a batch. A rank runs all its stages in a row, since other ranks wait for the last."""
         if self._owners is None:
             return list(plan(len(self), minibatches))
         mine = [slot for slot in plan(len(self) // len(self.own), minibatches) if slot.stage == self._owners.place]
         return [slot._replace(stage=k) for slot in mine for k in (self.own if slot.direction == FORWARD else reversed(self.own))]
 
-    def device(self, k: int) -> Any:
-        """Places operations where stage k is."""
+    def device(self, k: int) -> AbstractContextManager[None]:
         return tf.device(self._compiled[k].device)
 
-    def read(self, k: int) -> list[Any]:
-        """The weights of stage k as they are."""
+    def read(self, k: int) -> list[tf.Tensor]:
+        """Reads the current weights of stage k."""
         with self.device(k):
             return [variable.read_value() for variable in self._compiled[k].variables]
 
-    def enter(self, batch: Batch, share: Any, part: Any = 1.0) -> dict[str, Any]:
-        """A minibatch before the first stage.
-
-        Its rows are a `share` of those of all pipelines; its loss counts as a `part` if others are trained on in the same step.
-        """
-        # Keras 3 takes the loss of a batch that is known to have no rows for a vector.
+    def enter(self, batch: Batch, share: tf.Tensor, part: float | tf.Tensor = 1.0) -> Minibatch:
+        """Turns a batch into the input of the first stage."""
+        # Keras 3 takes the loss of a batch that is statically empty for a vector.
         targets = _map(hide_batch_size, batch[1:])
         self._like = _map(spec_of, targets)
         tensors = dict(zip(self._cut.inputs, inputs_of(self._model.model, batch[0]), strict=True))
         share, part = (tf.convert_to_tensor(each, tf.float32) for each in (share, part))
         return {"tensors": tensors, "targets": targets, "loss": tf.zeros([]), "share": share, "part": part}
 
-    def forward(self, k: int, minibatch: dict[str, Any], weights: Sequence[Any]) -> tuple[dict[str, Any], list[Any]]:
-        """The minibatch after stage k, and what its backward pass will need."""
+    def forward(self, k: int, minibatch: Minibatch, weights: Sequence[tf.Tensor]) -> tuple[Minibatch, list[tf.Tensor]]:
+        """Returns the minibatch after stage k, and the tensors saved for its backward pass."""
         part, tensors = self._cut.parts[k], minibatch["tensors"]
-        outputs, loss, kept = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
+        outputs, loss, saved = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
         later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))
-        return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, kept
+        return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, saved
 
-    def turn(self, minibatch: dict[str, Any]) -> dict[str, Any]:
-        """What goes back from the last stage: the loss's gradients; metrics learn what the outputs were."""
+    def loss_gradients(self, minibatch: Minibatch) -> Backward:
+        """Computes the gradients of the loss after the last stage, and updates the metrics."""
         outputs = [minibatch["tensors"][i] for i in self._cut.outputs]
         (y, sample_weight), scale = minibatch["targets"], loss_scale(self._model.optimizer)
         with runner_of(self._strategy).context.having_share(minibatch["share"]):
@@ -94,30 +96,32 @@ class Stages:
         tensors = {i: g for i, g in zip(self._cut.outputs, gradients, strict=True) if g is not None and g.dtype.is_floating}
         return {"tensors": tensors, "share": minibatch["share"] * scale * minibatch["part"], "scale": scale}
 
-    def count_nothing(self) -> None:
-        """Lets metrics take part in a step whose outputs another rank has: all ranks sum what they have counted."""
+    def update_metrics_empty(self) -> None:
+        """Updates the metrics with no samples, on a rank without the last stage: all ranks must join their all-reduce."""
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
         outputs = {i: hide_batch_size(empty_like(self._cut.specs[i])) for i in self._cut.outputs}
-        self.turn({"tensors": outputs, "targets": targets, "loss": tf.zeros([]), "share": tf.zeros([]), "part": tf.ones([])})
+        self.loss_gradients(
+            {"tensors": outputs, "targets": targets, "loss": tf.zeros([]), "share": tf.zeros([]), "part": tf.ones([])}
+        )
 
-    def turn_together(self, pieces: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """The same for the micro-batches of a batch, whose loss is that of the batch: it may look at all rows."""
+    def loss_gradients_together(self, pieces: Sequence[Minibatch]) -> list[Backward]:
+        """The same for micro-batches that share one loss, which may look across the whole batch."""
         if len(pieces) == 1:
-            return [self.turn(pieces[0])]
+            return [self.loss_gradients(pieces[0])]
         first, count = pieces[0], len(pieces)
-        rows = [{name: piece[name] for name in ("tensors", "targets")} for piece in pieces]
-        joined = tf.nest.map_structure(lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *rows)
-        back = self.turn({**first, **joined, "loss": tf.add_n([piece["loss"] for piece in pieces]) / count})
+        samples = [{"tensors": piece["tensors"], "targets": piece["targets"]} for piece in pieces]
+        joined: Minibatch = tf.nest.map_structure(lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *samples)
+        back = self.loss_gradients({**first, **joined, "loss": tf.add_n([piece["loss"] for piece in pieces]) / count})
         divided = {i: tf.split(gradient, count) for i, gradient in back["tensors"].items()}
         share = back["share"] / count
         return [{**back, "tensors": {i: parts[m] for i, parts in divided.items()}, "share": share} for m in range(count)]
 
     def backward(
-        self, k: int, back: dict[str, Any], kept: Sequence[Any], weights: Sequence[Any]
-    ) -> tuple[dict[str, Any], list[Any]]:
-        """What goes back from stage k, and the gradients of its variables, for `apply`."""
+        self, k: int, back: Backward, saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
+    ) -> tuple[Backward, list[tf.Tensor | None]]:
+        """Returns the gradients for the previous stage, and those of stage k's variables."""
         part, made = self._cut.parts[k], back["tensors"]
-        inputs, gradients = self._compiled[k].backward([made[i] for i in part.gives if i in made], kept, weights, back["share"])
+        inputs, gradients = self._compiled[k].backward([made[i] for i in part.gives if i in made], saved, weights, back["share"])
         earlier = {i: made[i] for i in part.carries if i in made}  # an input may need none
         for i, gradient in zip(part.takes, inputs, strict=True):
             if gradient is not None:
@@ -126,73 +130,75 @@ class Stages:
             gradients = rescale(self._model.optimizer, gradients, back["scale"])
         return {**back, "tensors": earlier}, gradients
 
-    def apply(self, gradients: list[Any], variables: list[Any], count: Any) -> None:
-        """Lets the optimizer change variables, as its step of a number."""
+    def apply(self, gradients: list[tf.Tensor | None], variables: list[tf.Variable], count: tf.Tensor) -> None:
+        """Applies gradients as the optimizer's step number `count`."""
         variables = [variable for variable, gradient in zip(variables, gradients, strict=True) if gradient is not None]
         gradients = [gradient for gradient in gradients if gradient is not None]
         if self._owners is not None:
-            gradients = self._all_or_none(self._owners.sum_over_pipelines(gradients))
-        apply_as_step(self._model.optimizer, gradients, variables, count, are_sums=self._owners is not None)
+            gradients = self._all_or_none(self._owners.all_reduce_over_pipelines(gradients))
+        apply_as_step(self._model.optimizer, gradients, variables, count, are_reduced=self._owners is not None)
 
     # Under a strategy ----------------------------------------------------------------------------------------------------
 
-    def run(self, fn: Callable[[], Any]) -> Any:
+    def run(self, fn: Callable[[], _Result]) -> _Result:
         """Runs a function as a step of the model's strategy, if it has one."""
         return self._strategy.run(fn) if self._model.has_strategy else fn()
 
-    def check_rows(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False) -> None:
-        """Refuses a batch, on all ranks alike, that has no row for some micro-batch, or other numbers of rows."""
-        rows = int(tf.nest.flatten(batch[0])[0].shape[0])
+    def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False) -> None:
+        """Refuses, on all ranks alike, a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
+        samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
-        if rows % pieces if are_equal else 1 < pieces > rows:
-            raise ValueError(
-                'Each micro-batch of each pipeline has a row or more, and with schedule="gpipe" as many as the others: choose '
-                "another batch size, or leave out what remains of the data by `drop_remainder=True`. Received: "
-                f"a batch of {rows} rows, microbatches={microbatches}, pipelines={pipelines}."
+        if samples % pieces if are_equal else 1 < pieces > samples:
+            raise InvalidArgumentError(
+                'Micro-batches must not be empty, and with schedule="gpipe" of equal size: choose another batch size, or drop '
+                "the last batch with `drop_remainder=True`.",
+                batch_size=samples,
+                microbatches=microbatches,
+                pipelines=pipelines,
             )
 
-    def divide(self, batches: Sequence[Batch | None]) -> list[tuple[Any, Any]]:
-        """This pipeline's rows of each minibatch, and what they are of all."""
+    def shard(self, batches: Sequence[Batch | None]) -> list[tuple[Any, tf.Tensor]]:
+        """This pipeline's shard of each minibatch, with its share of the samples."""
         if self._owners is not None and len(self._owners.pipelines) > 1:
             place = self._owners.pipeline, len(self._owners.pipelines)
-            return [(None, 0.0) if batch is None else part_of(batch, *place) for batch in batches]
+            return [(None, 0.0) if batch is None else shard_of(batch, *place) for batch in batches]
         if self._owners is not None or self._replicas == 1:
             return [(batch, tf.ones([])) for batch in batches]
         mine = tf.cast(tf.stack([0 if batch is None else count_samples(batch) for batch in batches]), tf.float32)
-        return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._sum([mine])[0])), strict=True))
+        return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._all_reduce([mine])[0])), strict=True))
 
-    def share_statistics(self) -> None:
-        """Gives all pipelines the mean of what layers keep for themselves, such as a batch normalisation's moving averages."""
+    def average_statistics(self) -> None:
+        """Averages the layers' statistics, such as those of batch normalization, over all pipelines."""
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
         if pipelines == 1 or not variables:
             return
-        add_up = self._sum if self._owners is None else self._owners.sum_over_pipelines
-        sums = add_up([variable.read_value() / pipelines for variable in variables])
-        for variable, total in zip(variables, sums, strict=True):
+        all_reduce = self._all_reduce if self._owners is None else self._owners.all_reduce_over_pipelines
+        totals = all_reduce([variable.read_value() / pipelines for variable in variables])
+        for variable, total in zip(variables, totals, strict=True):
             variable.assign(total, read_value=False)
 
-    def _all_or_none(self, gradients: list[Any]) -> list[Any]:
-        """Where the loss is scaled, a step that one rank cannot take is taken by none: each looks at its stage alone."""
+    def _all_or_none(self, gradients: list[tf.Tensor]) -> list[tf.Tensor]:
+        """With loss scaling, makes all ranks skip a step in which any stage has overflowed."""
         if not hasattr(self._model.optimizer, "dynamic_growth_steps"):
             return gradients
         finite = [tf.reduce_all(tf.math.is_finite(gradient)) for gradient in gradients]
-        lost = self._sum([tf.cast(~tf.reduce_all(finite), tf.float32)])[0]
-        factor = tf.where(lost > 0, math.nan, 1.0)
+        overflows = self._all_reduce([tf.cast(~tf.reduce_all(finite), tf.float32)])[0]
+        factor = tf.where(overflows > 0, math.nan, 1.0)
         return [gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
 
-    def _sum(self, values: list[Any]) -> list[Any]:
+    def _all_reduce(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         return list(tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, values))
 
 
-def part_of(batch: Batch, number: int, count: int) -> tuple[Any, Any]:
-    """One of so many parts of a batch, and what its rows are of all."""
+def shard_of(batch: Batch, number: int, count: int) -> tuple[Batch, tf.Tensor]:
+    """One of `count` shards of a batch, with its share of the samples."""
     part = take_shard(batch, number, count)
-    mine, rows = (tf.cast(count_samples(each), tf.float32) for each in (part, batch))
-    return part, tf.math.divide_no_nan(mine, rows)
+    mine, samples = (tf.cast(count_samples(each), tf.float32) for each in (part, batch))
+    return part, tf.math.divide_no_nan(mine, samples)
 
 
-def _map(fn: Callable[[Any], Any], targets: Any) -> Any:
-    """The same structure, with what is None left as it is."""
+def _map(fn: Callable[[tf.Tensor], object], targets: object) -> tuple[object, object]:
+    """Maps the labels and sample weights, leaving None as it is."""
     return tf.nest.map_structure(lambda each: None if each is None else fn(each), targets)

@@ -1,5 +1,8 @@
 """The Python attributes of a layer, which its config may leave out or predate."""
 
+from __future__ import annotations
+
+import contextlib
 import functools
 import types
 from collections.abc import Iterator, Mapping
@@ -63,7 +66,10 @@ def _references(value: object) -> Iterator[object]:
     elif isinstance(value, types.MethodType):
         yield value.__self__
     elif isinstance(value, types.FunctionType):
-        yield from (value.__defaults__, value.__kwdefaults__, *(_content(cell) for cell in value.__closure__ or ()))
+        yield from (value.__defaults__, value.__kwdefaults__)
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # the variable was never assigned
+                yield cell.cell_contents
     elif isinstance(value, functools.partial):
         yield from (value.func, value.args, value.keywords)
     elif isinstance(value, dict):
@@ -72,10 +78,3 @@ def _references(value: object) -> Iterator[object]:
         yield from value
     else:
         yield from getattr(value, "__dict__", {}).values()
-
-
-def _content(cell: types.CellType) -> object:
-    try:
-        return cell.cell_contents
-    except ValueError:  # the variable was never assigned
-        return None

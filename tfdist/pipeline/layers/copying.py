@@ -1,36 +1,33 @@
-"""A copy of a model on other devices.
+"""Copies a model onto other devices.
 
-Keras makes a layer's copy from its config, which holds the arguments of the constructor at best. Later changes are transferred
+Keras creates a layer's copy from its config, which holds the arguments of the constructor at best. Later changes are transferred
 here: frozen sublayers and weights, LoRA, quantization, changed attributes, vocabularies, the state of seed generators.
 A layer whose copy still differs is refused.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import TypeAlias
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.layers import finalize_layers
 from tfdist._compat.variables import copies, first_copy, unwrap, variable_path
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.attributes import attributes_of, can_be_shared, state_in
 from tfdist.pipeline.layers.graph import layer_calls
 
-Layer: TypeAlias = keras.layers.Layer
 Placement = Callable[[str], AbstractContextManager[object]]
 
 
 def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
-    """The same model with layers of its own, whose variables are made on devices, given by the layer's name.
-
-    Raises:
-        ValueError: If layers share weights, or one cannot be copied faithfully.
-    """
+    """Copies a model, creating each layer's variables on the device that `devices` gives for its name."""
     _check_sharing(model)
 
-    def from_config(layer: Layer) -> Layer:
+    def from_config(layer: keras.layers.Layer) -> keras.layers.Layer:
         device = devices.get(layer.name)
         if device is None or not isinstance(layer, keras.layers.Layer):
             return layer.__class__.from_config(layer.get_config())
@@ -58,7 +55,7 @@ def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: 
 
 
 def copy_weights(source: keras.Model, target: keras.Model) -> None:
-    """Gives a model's weights to its copy, or back. Not by `set_weights`: in Keras 2 their order depends on what is frozen."""
+    """Copies weights from a model to its copy, or back. Not by `set_weights`: in Keras 2 their order depends on what is frozen."""
     for pair in _top_level_pairs(source, target):
         for layer, copy in _nested_pairs(*pair):
             for variable, other in _variable_pairs(layer, copy):
@@ -66,7 +63,7 @@ def copy_weights(source: keras.Model, target: keras.Model) -> None:
     finalize_layers(target)
 
 
-def _transfer(top: Layer, top_copy: Layer) -> None:
+def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
     """Makes a copy, and the layers in it, equal to the original in all but the values of weights."""
     pairs = _nested_pairs(top, top_copy)
     counterparts: dict[int, object] = {id(layer): copy for layer, copy in pairs}
@@ -82,7 +79,7 @@ def _transfer(top: Layer, top_copy: Layer) -> None:
             _match_attribute(layer, copy, name, value, counterparts)
 
 
-def _repeat_changes_of_weights(layer: Layer, copy: Layer) -> None:
+def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
     """Quantization and LoRA replace and add weights after `build`; the config of an enclosing layer knows of neither."""
     mode = getattr(layer, "quantization_mode", None)
     if mode and not copy.quantization_mode and layer.quantization_config is not None:
@@ -93,7 +90,7 @@ def _repeat_changes_of_weights(layer: Layer, copy: Layer) -> None:
         copy.enable_lora(layer.lora_rank)  # `lora_alpha` follows with the other attributes
 
 
-def _match_losses(layer: Layer, copy: Layer) -> None:
+def _match_losses(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
     """Keras 2 keeps regularizers and what `add_loss` was given as functions, which are bound to the original's weights."""
     if KERAS_3:
         return
@@ -113,7 +110,9 @@ def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
         vars(getattr(each, "_variable", each)).update(_trainable=original.trainable, _constraint=original.constraint)
 
 
-def _match_attribute(layer: Layer, copy: Layer, name: str, value: object, counterparts: Mapping[int, object]) -> None:
+def _match_attribute(
+    layer: keras.layers.Layer, copy: keras.layers.Layer, name: str, value: object, counterparts: Mapping[int, object]
+) -> None:
     found, state = vars(copy).get(name), state_in(value)
     if not state and can_be_shared(value):
         vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
@@ -128,7 +127,7 @@ def _match_attribute(layer: Layer, copy: Layer, name: str, value: object, counte
         vars(copy)[name] = value
 
 
-def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[Layer, Layer]]:
+def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
     """By name; by position if a layer's config leaves its name out."""
     layers, others = (
         {call.layer.name: call.layer for call in layer_calls(each) if isinstance(call.layer, keras.layers.Layer)}
@@ -139,8 +138,8 @@ def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[Laye
     return list(zip(layers.values(), others.values(), strict=True))
 
 
-def _nested_pairs(layer: Layer, copy: Layer) -> list[tuple[Layer, Layer]]:
-    """A layer and all layers in it, each with its copy."""
+def _nested_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
+    """A layer and its sublayers, each with its copy."""
     ignored = (keras.layers.InputLayer, keras.metrics.Metric)
     found = [[each for each in top._flatten_layers() if not isinstance(each, ignored)] for top in (layer, copy)]
     kinds = [[type(each).__name__ for each in layers[1:]] for layers in found]
@@ -149,7 +148,7 @@ def _nested_pairs(layer: Layer, copy: Layer) -> list[tuple[Layer, Layer]]:
     return list(zip(*found, strict=True))
 
 
-def _variable_pairs(layer: Layer, copy: Layer) -> list[tuple[tf.Variable, tf.Variable]]:
+def _variable_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[tuple[tf.Variable, tf.Variable]]:
     """The variables of a layer, without those of its sublayers, each with its copy."""
     found = [_own_variables(each) for each in (layer, copy)]
     kinds = [[_describe(variable) for variable in variables] for variables in found]
@@ -158,7 +157,7 @@ def _variable_pairs(layer: Layer, copy: Layer) -> list[tuple[tf.Variable, tf.Var
     return list(zip(*found, strict=True))
 
 
-def _own_variables(layer: Layer) -> list[tf.Variable]:
+def _own_variables(layer: keras.layers.Layer) -> list[tf.Variable]:
     """Sorted by the attributes that hold them, since quantization changes the order in which Keras lists them."""
     if KERAS_3:
         found = [*layer._trainable_variables, *layer._non_trainable_variables, *(each.state for each in layer._seed_generators)]
@@ -173,21 +172,20 @@ def _describe(variable: tf.Variable) -> str:
     return f"{tf.as_dtype(variable.dtype).name}{shape}{' autocast' if hasattr(variable, '_should_cast') else ''}"
 
 
-def _not_copied(layer: Layer, difference: str) -> ValueError:
-    return ValueError(
-        "A pipeline trains a copy of each layer, made from its config, and this copy would differ. Make the change in the layer's "
-        f"constructor or `build`, and return its arguments from `get_config`. Received: {layer.name!r}, which {difference}."
+def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
+    return UnsupportedError(
+        "A pipeline trains a copy of each layer, created from its config, and this copy would differ. Make the change in the "
+        "layer's constructor or `build`, and return its arguments from `get_config`.",
+        layer=layer.name,
+        difference=difference,
     )
 
 
 def _check_sharing(model: keras.Model) -> None:
-    owners: dict[int, Layer] = {}
+    owners: dict[int, keras.layers.Layer] = {}
     for layer in {id(call.layer): call.layer for call in layer_calls(model)}.values():
         for variable in getattr(layer, "trainable_variables", ()):
             owner = owners.setdefault(id(variable), layer)
             if owner is not layer:
-                raise ValueError(
-                    "Two layers of a pipeline cannot share weights, since each is on its stage's device. Put both into one layer, "
-                    "or call one layer twice and give `balance` as a list that keeps both calls in one stage. Received: "
-                    f"{layer.name!r} with {variable_path(variable)} of {owner.name!r}."
-                )
+                message = "Layers of a pipeline cannot share weights: merge them, or call one layer twice within one stage."
+                raise UnsupportedError(message, layer=layer.name, weight=variable_path(variable), owner=owner.name)

@@ -1,9 +1,10 @@
-"""What a pipeline asks of Keras."""
+"""The training internals of Keras that a pipeline uses, for Keras 2 and Keras 3."""
+
+from __future__ import annotations
 
 import contextlib
 import functools
 from collections.abc import Iterator
-from typing import Any
 
 import tensorflow as tf
 
@@ -14,7 +15,9 @@ from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.pipeline.layers.graph import outputs_like
 
 
-def call_with_weights(model: Any, inputs: list[Any], weights: list[Any]) -> tuple[list[Any], list[Any]]:
+def call_with_weights(
+    model: keras.Model, inputs: list[tf.Tensor], weights: list[tf.Tensor]
+) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
     """A Functional model's outputs in training, and its layers' losses, with `weights` for its trainable variables."""
     given = inputs if len(inputs) > 1 else inputs[0]
     if not KERAS_3:
@@ -30,8 +33,8 @@ def call_with_weights(model: Any, inputs: list[Any], weights: list[Any]) -> tupl
 
 
 @contextlib.contextmanager
-def _in_attributes(model: Any, weights: list[Any]) -> Iterator[None]:
-    """Lets the layers of Keras 2 find tensors where their variables are, also those of regularisers."""
+def _in_attributes(model: keras.Model, weights: list[tf.Tensor]) -> Iterator[None]:
+    """Substitutes tensors for the variables in the attributes and regularizers of Keras 2 layers."""
     values = {id(variable): weight for variable, weight in zip(model.trainable_variables, weights, strict=True)}
     changed = []
     for layer in model._flatten_layers():
@@ -53,18 +56,15 @@ def _in_attributes(model: Any, weights: list[Any]) -> Iterator[None]:
             attributes[name] = found
 
 
-def _loss_with(loss: Any, values: dict[int, Any]) -> Any:
-    """A regulariser's loss, which Keras 2 keeps as a partial function of a variable in another one, of a tensor instead."""
+def _loss_with(loss: object, values: dict[int, tf.Tensor]) -> object:
+    """Substitutes a tensor for the variable in a regularizer's loss, which Keras 2 stores as nested partials."""
     if not isinstance(loss, functools.partial):
         return loss
     return functools.partial(loss.func, *(values[id(a)] if id(a) in values else _loss_with(a, values) for a in loss.args))
 
 
-def loss_of(model: Any, outputs: list[Any], y: Any, sample_weight: Any, extra: Any) -> Any:
-    """The loss of a minibatch that has run through the layers, divided by the number of replicas as Keras does.
-
-    `model` is the `PipelineModel`, compiled, and `extra` the losses of layers.
-    """
+def loss_of(model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weight: object, extra: tf.Tensor) -> tf.Tensor:
+    """The loss of a `PipelineModel`, divided by the number of replicas as Keras does; `extra` is the layers' losses."""
     model._extra_losses = [extra]
     try:
         return model.compute_loss(None, y, outputs_like(model.model, outputs), sample_weight)
@@ -72,55 +72,59 @@ def loss_of(model: Any, outputs: list[Any], y: Any, sample_weight: Any, extra: A
         model._extra_losses = None
 
 
-def update_metrics(model: Any, loss: Any, outputs: list[Any], y: Any, sample_weight: Any) -> None:
-    """Lets metrics count a minibatch."""
+def update_metrics(model: keras.Model, loss: tf.Tensor, outputs: list[tf.Tensor], y: object, sample_weight: object) -> None:
+    """Updates the metrics with a minibatch."""
     if KERAS_3:
-        rows = tf.shape(outputs[0])[0]
+        samples = tf.shape(outputs[0])[0]
         whole = loss * tf.cast(tf.distribute.get_strategy().num_replicas_in_sync, loss.dtype)
-        model._loss_tracker.update_state(tf.where(rows > 0, whole, tf.zeros_like(whole)), sample_weight=rows)
+        model._loss_tracker.update_state(tf.where(samples > 0, whole, tf.zeros_like(whole)), sample_weight=samples)
     model.compute_metrics(None, y, outputs_like(model.model, outputs), sample_weight)
 
 
-def loss_scale(optimizer: Any) -> Any:
-    """What an optimizer wants the loss to be multiplied by now, a scalar."""
+def loss_scale(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
+    """The optimizer's current loss scale."""
     scale = optimizer.scale_loss(tf.ones([])) if KERAS_3 else getattr(optimizer, "loss_scale", 1.0)
     return tf.cast(scale, tf.float32)
 
 
-def rescale(optimizer: Any, gradients: list[Any], scale: Any) -> list[Any]:
-    """Gradients of a loss that was scaled by `scale` earlier, as the optimizer expects them now."""
+def rescale(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], scale: tf.Tensor) -> list[tf.Tensor]:
+    """Converts gradients that were scaled by an earlier `scale` to what the optimizer expects now."""
     if not hasattr(optimizer, "dynamic_growth_steps"):
         return gradients
-    factor = (loss_scale(optimizer) if KERAS_3 else 1.0) / scale  # Keras 3 divides by the scale of now
+    factor = (loss_scale(optimizer) if KERAS_3 else 1.0) / scale  # Keras 3 divides by the current scale
     return [None if gradient is None else gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
 
 
-def step_number(optimizer: Any) -> Any:
-    """The number of steps that an optimizer has taken, an int64 tensor of its own."""
+def step_number(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
+    """An int64 copy of the optimizer's step count."""
     return tf.cast(first_copy(count_variable(optimizer)).read_value() + 0, tf.int64)
 
 
-def set_step_number(optimizer: Any, count: Any) -> None:
-    """Lets an optimizer go on as if it had taken so many steps."""
+def set_step_number(optimizer: keras.optimizers.Optimizer, count: tf.Tensor) -> None:
+    """Sets the optimizer's step count."""
     for iterations in copies(count_variable(optimizer)):
         iterations.assign(tf.cast(count, iterations.dtype), read_value=False)
 
 
-def apply_as_step(optimizer: Any, gradients: list[Any], variables: list[Any], count: Any, *, are_sums: bool = False) -> None:
-    """Changes some of an optimizer's variables as in its step number `count`, which several stages take one after the other.
-
-    Gradients may be None. `are_sums` says that nothing is to be added to them.
-    """
+def apply_as_step(
+    optimizer: keras.optimizers.Optimizer,
+    gradients: list[tf.Tensor],
+    variables: list[tf.Variable],
+    count: tf.Tensor,
+    *,
+    are_reduced: bool = False,
+) -> None:
+    """Updates some variables as step number `count`, which several stages take in turn; gradients may be None."""
     set_step_number(optimizer, count)
     pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
-    if pairs and are_sums:
+    if pairs and are_reduced:
         apply_reduced(optimizer, *map(list, zip(*pairs, strict=True)))
     elif pairs:
         optimizer.apply_gradients(pairs)
 
 
-def build_metrics(model: Any, batch: tuple[Any, Any, Any]) -> None:
-    """Lets a model make its metrics, which are asked for before the first minibatch has come to its end."""
+def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> None:
+    """Builds the metrics, which Keras reads before the first minibatch reaches the last stage."""
     if KERAS_3:
         model._symbolic_build(data_batch=batch)
         return
@@ -131,6 +135,23 @@ def build_metrics(model: Any, batch: tuple[Any, Any, Any]) -> None:
         model.compiled_metrics.build(outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1]))
 
 
-def has_own_train_step(model: Any) -> bool:
-    """Whether a model's class says itself how it is trained."""
+def has_own_train_step(model: keras.Model) -> bool:
+    """Whether a model's class overrides `train_step` or `compute_loss`."""
     return type(model).train_step is not keras.Model.train_step or type(model).compute_loss is not keras.Model.compute_loss
+
+
+def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
+    """The mask of a tensor: a Python attribute, which does not pass into or out of a traced function."""
+    return getattr(tensor, "_keras_mask", None)
+
+
+def attach_mask(tensor: tf.Tensor, mask: tf.Tensor) -> None:
+    """Lets the layers that are called with a tensor find a mask."""
+    tensor._keras_mask = mask
+
+
+def accept_masks(model: keras.Model) -> None:
+    """Keeps Keras 3 from warning that a Functional model destroys the masks of its inputs: its layers do pass them on."""
+    if KERAS_3:
+        model.supports_masking = True
+        model.compute_mask = lambda inputs, previous_mask: None  # the default would attach them to outputs that have none
