@@ -5,7 +5,7 @@ import numpy as np
 
 
 class Numbers:
-    """Rows that are numbers, and the list of those that were fetched."""
+    """Samples that are numbers, and the list of those that were fetched."""
 
     def __init__(self, count):
         self.count, self.fetched = count, []

@@ -1,14 +1,15 @@
 import json
+import re
 
 import pytest
 
 from tfdist.data.diagnosis import explain_difference, likely_cause, reads_data, reason_of
 
-REPLICATED = {"elements": 4, "shuffle seeds": [[1, 2]], "not in order": False, "Python": False, "files": 5, "files, sorted": 6}
+FACTS = {"elements": 4, "shuffle seeds": [[1, 2]], "not in order": False, "Python": False, "files": 5, "files, sorted": 6}
 
 
 @pytest.mark.parametrize(
-    ("on_rank_1", "words"),
+    ("on_rank_1", "pattern"),
     [
         ({"shard": [[2, 1]]}, "cut by `.shard`"),
         ({"shuffle seeds": [[1, 3]]}, r"give a seed.*shuffle seeds\[0\]\[1\]: 2 on rank 0, 3 on rank 1"),
@@ -17,18 +18,17 @@ REPLICATED = {"elements": 4, "shuffle seeds": [[1, 2]], "not in order": False, "
         ({"elements": 5}, "elements: 4 on rank 0, 5 on rank 1"),
         ({"not in order": True}, "deterministic=False"),
         ({"Python": True}, "Python code"),
-        ({}, "Make the strategy before them"),
+        ({}, "Create the strategy before them"),
     ],
 )
-def test_the_likely_cause(on_rank_1, words):
-    with pytest.raises(ValueError, match=f"(?s){words}"):
-        raise ValueError(likely_cause([REPLICATED, {**REPLICATED, **on_rank_1}]))
+def test_the_likely_cause(on_rank_1, pattern):
+    assert re.search(pattern, likely_cause([FACTS, {**FACTS, **on_rank_1}]), re.DOTALL)
 
 
-def test_who_has_read_something_else():
+def test_the_differing_ranks_are_named():
     first, second = 5 * 2**20 + 3, 6 * 2**20 + 3
-    text = explain_difference([first, 0, second, first], [json.dumps(REPLICATED)] * 4)
-    assert "other rows on rank 0, 3 and rank 2, seen at batch 3 of the dataset" in text
+    text = explain_difference([first, 0, second, first], [json.dumps(FACTS)] * 4)
+    assert "different samples on rank 0, 3 and rank 2, seen at batch 3 of the dataset" in text
 
 
 def test_errors_of_an_iterator():

@@ -1,4 +1,4 @@
-"""Ranks that read different data end in the first step, with what to do about it; where it can be mended, it is."""
+"""Ranks that read different data fail in the first step with advice, unless the pipeline can be rewritten."""
 
 import os
 import pathlib
@@ -20,18 +20,18 @@ from tfdist.errors import RankMismatchError
 KERAS_3 = not keras.__version__.startswith("2.")
 PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 Dataset = tf.data.Dataset
-ROWS, BATCH = 16, 8
-EYE, ZEROS = np.eye(ROWS, dtype="float32"), np.zeros((ROWS, 1), "float32")
+SAMPLES, BATCH = 16, 8
+EYE, ZEROS = np.eye(SAMPLES, dtype="float32"), np.zeros((SAMPLES, 1), "float32")
 
 
-def rows(order=slice(None)):
+def samples(order=slice(None)):
     return Dataset.from_tensor_slices((EYE[order], ZEROS))
 
 
 def counting_model(strategy):
-    """After `fit`, `times_seen` says how often each row was trained on."""
+    """After `fit`, `times_seen` says how often each sample was trained on."""
     with strategy.scope():
-        model = keras.Sequential([keras.Input((ROWS,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential([keras.Input((SAMPLES,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
         model.compile(keras.optimizers.SGD(float(BATCH)), lambda y, p: p[:, 0])
     return model
 
@@ -41,7 +41,7 @@ def times_seen(model):
 
 
 def seeded_by_rank():
-    return np.random.default_rng(this_rank()).permutation(ROWS)
+    return np.random.default_rng(this_rank()).permutation(SAMPLES)
 
 
 class ShufflesItself(PyDataset):
@@ -59,7 +59,7 @@ def generator():
         yield EYE[order], order[:, None]
 
 
-LIKE_BATCHES = (tf.TensorSpec([None, ROWS]), tf.TensorSpec([None, 1], tf.int64))
+LIKE_BATCHES = (tf.TensorSpec([None, SAMPLES]), tf.TensorSpec([None, 1], tf.int64))
 
 
 def files():
@@ -67,13 +67,13 @@ def files():
     folder = pathlib.Path(tempfile.mkdtemp(dir=os.environ["TMPDIR"]))
     for number in range(4):
         with tf.io.TFRecordWriter(str(folder / f"{number}")) as records:
-            for row in EYE[4 * number : 4 * number + 4]:
-                records.write(row.tobytes())
+            for sample in EYE[4 * number : 4 * number + 4]:
+                records.write(sample.tobytes())
     return sorted(str(path) for path in folder.iterdir())
 
 
 def decode(text):
-    return tf.ensure_shape(tf.io.decode_raw(text, tf.float32), [ROWS]), tf.zeros([1])
+    return tf.ensure_shape(tf.io.decode_raw(text, tf.float32), [SAMPLES]), tf.zeros([1])
 
 
 def random_names(names):
@@ -86,15 +86,15 @@ def classes():
 
 
 def of_class(name):
-    return tf.ones([ROWS]) * tf.cast(tf.strings.length(name), tf.float32), tf.zeros([1])
+    return tf.ones([SAMPLES]) * tf.cast(tf.strings.length(name), tf.float32), tf.zeros([1])
 
 
-# What differs, and words of the remedy.
+# What differs, and a pattern that the advice must match.
 WAYS = {
-    "a seed of each rank's own": (lambda: rows().shuffle(ROWS, seed=this_rank()).batch(BATCH), "give a seed: shuffle"),
-    "batches shuffled by such a seed": (lambda: rows().batch(2).shuffle(8, seed=this_rank()), "give a seed: shuffle"),
-    "cut by hand": (lambda: rows().shard(2, this_rank()).batch(BATCH), r"\.shard.*AutoShardPolicy.OFF"),
-    "arrays shuffled by each rank": (lambda: rows(seeded_by_rank()).batch(BATCH), "Make the strategy before them"),
+    "a seed of each rank's own": (lambda: samples().shuffle(SAMPLES, seed=this_rank()).batch(BATCH), "give a seed: shuffle"),
+    "batches shuffled by such a seed": (lambda: samples().batch(2).shuffle(8, seed=this_rank()), "give a seed: shuffle"),
+    "cut by hand": (lambda: samples().shard(2, this_rank()).batch(BATCH), r"\.shard.*AutoShardPolicy.OFF"),
+    "arrays shuffled by each rank": (lambda: samples(seeded_by_rank()).batch(BATCH), "Create the strategy before them"),
     "files in another order": (
         lambda: tf.data.TFRecordDataset(random_names(files())).map(decode).batch(BATCH),
         "Sort the list",
@@ -107,7 +107,7 @@ WAYS = {
     "a Python generator": (generator, "Python code"),
     "a PyDataset": (ShufflesItself, "Python code"),
     "classes in another order": (lambda: Dataset.from_tensor_slices(classes()).map(of_class).batch(BATCH), "Sort the list"),
-    "more rows on one rank": (lambda: rows().repeat(1 + this_rank()).skip(4 * this_rank()).batch(BATCH), "length"),
+    "more samples on one rank": (lambda: samples().repeat(1 + this_rank()).skip(4 * this_rank()).batch(BATCH), "length"),
 }
 
 
@@ -115,59 +115,59 @@ WAYS = {
 def test_differing_data_is_found_in_the_first_step():
     for way, (make, remedy) in WAYS.items():
         model = counting_model(tfdist.HierarchicalStrategy())
-        with pytest.raises(RankMismatchError, match=f"(?s)other rows on rank 0 and rank 1.*{remedy}"):
+        with pytest.raises(RankMismatchError, match=f"(?s)different samples on rank 0 and rank 1.*{remedy}"):
             model.fit(make(), steps_per_epoch=2, shuffle=False, verbose=0)
-        assert times_seen(model) == [0] * ROWS, way
+        assert times_seen(model) == [0] * SAMPLES, way
+    check_other_methods_compare_too()
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_other_methods_compare_too():
+def check_other_methods_compare_too():
     order = seeded_by_rank()
     for method in ("evaluate", "predict", "train_on_batch", "test_on_batch"):
         model = counting_model(tfdist.HierarchicalStrategy())
         arguments = {"x": EYE[order]} if method == "predict" else {"x": EYE[order], "y": ZEROS}
-        with pytest.raises(RankMismatchError, match="other rows on rank 0 and rank 1"):
+        with pytest.raises(RankMismatchError, match="different samples on rank 0 and rank 1"):
             getattr(model, method)(**arguments, **({} if "batch" in method else {"batch_size": BATCH, "verbose": 0}))
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_nothing_is_compared_where_it_is_turned_off():
     model = counting_model(tfdist.HierarchicalStrategy(check_input="off"))
-    model.fit(rows(seeded_by_rank()).batch(BATCH), shuffle=False, verbose=0)
+    model.fit(samples(seeded_by_rank()).batch(BATCH), shuffle=False, verbose=0)
     model = counting_model(tfdist.HierarchicalStrategy(check_input="first"))
-    same_at_first = np.where(np.arange(ROWS) < BATCH, np.arange(ROWS), seeded_by_rank())
-    model.fit(rows(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+    same_at_first = np.where(np.arange(SAMPLES) < BATCH, np.arange(SAMPLES), seeded_by_rank())
+    model.fit(samples(same_at_first).batch(BATCH), shuffle=False, verbose=0)
     model = counting_model(tfdist.HierarchicalStrategy(check_input="every"))
     with pytest.raises(RankMismatchError, match="seen at batch 2"):
-        model.fit(rows(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+        model.fit(samples(same_at_first).batch(BATCH), shuffle=False, verbose=0)
 
 
-def cached_rows(file):
-    return rows().map(lambda x, y: (x, y)).cache(file).batch(BATCH)
+def cached_samples(file):
+    return samples().map(lambda x, y: (x, y)).cache(file).batch(BATCH)
 
 
 def cached_batches(file):
-    return rows().batch(BATCH).cache(file)
+    return samples().batch(BATCH).cache(file)
 
 
 def random_image(x, y):
-    """Drawn by calls side by side, in no order."""
-    return x + tf.random.uniform([ROWS]), y
+    """Drawn by parallel calls, in any order."""
+    return x + tf.random.uniform([SAMPLES]), y
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_random_changes_may_differ():
     strategy = tfdist.HierarchicalStrategy()
-    for images, labels in ((EYE, ZEROS), (EYE, np.arange(ROWS)[:, None])):
+    for images, labels in ((EYE, ZEROS), (EYE, np.arange(SAMPLES)[:, None])):
         model = counting_model(strategy)
         noisy = Dataset.from_tensor_slices((images, labels)).map(random_image, 4).batch(BATCH)
         model.fit(noisy, epochs=2, shuffle=False, verbose=0)
-        assert int(model.optimizer.iterations.numpy()) == 2 * ROWS // BATCH
+        assert int(model.optimizer.iterations.numpy()) == 2 * SAMPLES // BATCH
         assert_equal_on_all_ranks(strategy, model.get_weights())
         # Each weight has lost 1 an epoch for its own sample, and a draw from [0, 1) for every sample: mean 0.5, variance 1/12.
-        draws = 2 * ROWS
+        draws = 2 * SAMPLES
         mean_draw = (-model.get_weights()[0].mean() - 2) / draws
-        assert abs(mean_draw - 0.5) < 6 * np.sqrt(1 / 12 / (draws * ROWS))
+        assert abs(mean_draw - 0.5) < 6 * np.sqrt(1 / 12 / (draws * SAMPLES))
 
 
 def slowly(text):
@@ -181,12 +181,12 @@ def slowly(text):
 def images():
     folder = pathlib.Path(tempfile.mkdtemp(dir=os.environ["TMPDIR"]), "a")
     folder.mkdir()
-    for number in range(ROWS):
+    for number in range(SAMPLES):
         keras.utils.save_img(str(folder / f"{number:02}.png"), np.full((4, 4, 1), number + 1.0), scale=False)
     batches = keras.utils.image_dataset_from_directory(
         str(folder.parent), labels=None, color_mode="grayscale", image_size=(4, 4), batch_size=BATCH
     )
-    return batches.map(lambda x: (tf.one_hot(tf.cast(x[:, 0, 0, 0], tf.int32) - 1, ROWS), tf.zeros((tf.shape(x)[0], 1))))
+    return batches.map(lambda x: (tf.one_hot(tf.cast(x[:, 0, 0, 0], tf.int32) - 1, SAMPLES), tf.zeros((tf.shape(x)[0], 1))))
 
 
 def windows():
@@ -202,29 +202,28 @@ def unordered():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_what_differed_before_is_the_same_after_the_strategy():
+def test_unseeded_unordered_and_cached_data_is_equal_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()
-    for make in (images, windows, unordered, lambda: rows(np.random.permutation(ROWS)).batch(BATCH)):
+    for make in (images, windows, unordered, lambda: samples(np.random.permutation(SAMPLES)).batch(BATCH)):
         model = counting_model(strategy)
         model.fit(make(), epochs=4, shuffle=False, verbose=0)
-        assert times_seen(model) == [4] * ROWS
+        assert times_seen(model) == [4] * SAMPLES
+    check_each_rank_has_its_own_cache_file(strategy)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_each_rank_caches_in_a_file_of_its_own():
-    strategy = tfdist.HierarchicalStrategy()
-    for number, make in enumerate((cached_rows, cached_batches)):
-        file = pathlib.Path(os.environ["TMPDIR"], f"rows{number}")
+def check_each_rank_has_its_own_cache_file(strategy):
+    for number, make in enumerate((cached_samples, cached_batches)):
+        file = pathlib.Path(os.environ["TMPDIR"], f"samples{number}")
         model = counting_model(strategy)
         model.fit(make(str(file)), epochs=2, shuffle=False, verbose=0)
-        assert times_seen(model) == [2] * ROWS
+        assert times_seen(model) == [2] * SAMPLES
         assert list(file.parent.glob(f"{file.name}.rank{strategy.rank}.index"))
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_ranks_with_seeds_of_their_own_go_on_with_the_first_ranks():
+def test_ranks_with_different_seeds_use_that_of_rank_0():
     strategy = tfdist.HierarchicalStrategy()
     keras.utils.set_random_seed(strategy.rank)
     model = counting_model(strategy)
     model.fit(EYE, ZEROS, batch_size=BATCH, epochs=4, verbose=0)
-    assert times_seen(model) == [4] * ROWS
+    assert times_seen(model) == [4] * SAMPLES

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.fingerprint import fingerprint_of, has_labels, mark_of_row, numbered
+from tfdist.data.fingerprint import fingerprint_of, fingerprint_of_sample, has_labels, numbered
 
 NUMBERS = np.arange(12).reshape(4, 3)
 LONG = np.zeros((2, 3000), "float32")
@@ -22,7 +22,7 @@ LONG = np.zeros((2, 3000), "float32")
     ],
     ids=lambda batch: type(batch).__name__,
 )
-def test_a_mark_depends_on_the_rows_and_their_order(batch):
+def test_a_fingerprint_depends_on_the_samples_and_their_order(batch):
     is_composite = isinstance(batch, tf.RaggedTensor | tf.SparseTensor)
     batch = (
         batch
@@ -34,22 +34,22 @@ def test_a_mark_depends_on_the_rows_and_their_order(batch):
         assert int(fingerprint_of(tf.nest.map_structure(lambda part: part[::-1], batch))) != int(fingerprint_of(batch))
 
 
-def test_fractions_count_only_where_there_is_nothing_else():
+def test_floats_count_only_where_there_is_nothing_else():
     assert int(fingerprint_of((tf.constant([0.1]), tf.constant([1])))) == int(
         fingerprint_of((tf.constant([0.2]), tf.constant([1])))
     )
     assert int(fingerprint_of(tf.constant([0.1]))) != int(fingerprint_of(tf.constant([0.2])))
 
 
-def test_the_start_of_long_rows():
+def test_the_start_of_long_samples():
     other = LONG.copy()
     other[:, -1] = 1
     assert int(fingerprint_of(tf.constant(LONG))) == int(fingerprint_of(tf.constant(other)))
-    assert int(fingerprint_of(tf.constant(LONG), looks_at="all")) != int(fingerprint_of(tf.constant(other), looks_at="all"))
-    assert int(mark_of_row(tf.constant(LONG[0]))) != int(mark_of_row(tf.constant(other[0])))
+    assert int(fingerprint_of(tf.constant(LONG), covers="all")) != int(fingerprint_of(tf.constant(other), covers="all"))
+    assert int(fingerprint_of_sample(tf.constant(LONG[0]))) != int(fingerprint_of_sample(tf.constant(other[0])))
 
 
-def test_of_a_path_the_name_counts():
+def test_only_the_name_of_a_path_counts():
     assert int(fingerprint_of(tf.constant(["/a/b/1.png"]))) == int(fingerprint_of(tf.constant(["/other/1.png"])))
     assert int(fingerprint_of(tf.constant(["/a/1.png"]))) != int(fingerprint_of(tf.constant(["/a/2.png"])))
 
@@ -91,7 +91,7 @@ def test_whether_batches_have_labels(spec, has_some):
     assert has_labels(spec) is has_some
 
 
-def test_batches_without_rows_and_numbers_of_batches():
+def test_empty_batches_and_batch_numbers():
     assert int(fingerprint_of(tf.zeros([0, 3]))) == int(fingerprint_of(tf.zeros([0, 3])))
     assert int(numbered(fingerprint_of(tf.constant([1])), 7)) % 2**20 == 7
     assert int(numbered(tf.constant(-1, tf.int64), 7)) > 0

@@ -2,19 +2,21 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets.global_input import GlobalInput
+from tfdist.errors import ArgumentTypeError, UsageError
 
 
-def plan(dataset, rank=0, size=1, num_local=1):
+def global_input(dataset, rank=0, size=1, num_local=1):
     return GlobalInput(dataset, World(rank, Topology(tuple(map(str, range(size))), (num_local,) * size)))
 
 
-def read(plan):
-    """What is read, without the marks of it."""
-    return [element[1] if plan.elements == "marked parts" else element for element in plan.dataset]
+def read(source):
+    """The elements without their fingerprints."""
+    return [element[1] if source.elements == "fingerprinted shards" else element for element in source.dataset]
 
 
 @pytest.mark.parametrize(
@@ -23,14 +25,14 @@ def read(plan):
         (0, 1, 1, [[0, 1, 2, 3, 4, 5, 6, 7], [8, 9, 10]]),
         (1, 2, 1, [[4, 5, 6, 7], [10]]),
         (0, 1, 2, [([0, 1, 2, 3], [4, 5, 6, 7]), ([8, 9], [10])]),
-        (1, 2, 2, [([4, 5], [6, 7]), ([10], [])]),  # the last two of four parts
+        (1, 2, 2, [([4, 5], [6, 7]), ([10], [])]),  # the last two of four shards
         (0, 5, 1, [[0, 1], [8]]),
         (4, 5, 1, [[7], []]),
     ],
 )
-def test_parts_of_a_rank(rank, size, num_local, expected):
-    parts = read(plan(tf.data.Dataset.range(11).batch(8), rank, size, num_local))
-    found = [tuple(p.numpy().tolist() for p in e) if num_local > 1 else e.numpy().tolist() for e in parts]
+def test_shards_of_a_rank(rank, size, num_local, expected):
+    shards = read(global_input(tf.data.Dataset.range(11).batch(8), rank, size, num_local))
+    found = [tuple(p.numpy().tolist() for p in e) if num_local > 1 else e.numpy().tolist() for e in shards]
     assert found == expected
 
 
@@ -38,31 +40,31 @@ def test_nested_ragged_and_sparse_batches():
     ragged = tf.ragged.constant([[1], [2, 3], [], [4]])
     sparse = tf.sparse.from_dense(np.eye(4, dtype="float32"))
     batch = ({"dense": tf.reshape(tf.range(8), (4, 2)), "ragged": ragged}, sparse, tf.constant(7))
-    ((features, label, scalar),) = read(plan(tf.data.Dataset.from_tensors(batch), rank=1, size=2))
+    ((features, label, scalar),) = read(global_input(tf.data.Dataset.from_tensors(batch), rank=1, size=2))
     assert features["dense"].numpy().tolist() == [[4, 5], [6, 7]]
     assert features["ragged"].to_list() == [[], [4]]
     assert tf.sparse.to_dense(label).numpy().tolist() == [[0, 0, 1, 0], [0, 0, 0, 1]]
     assert scalar.numpy() == 7
 
 
-def test_the_first_steps_are_left_out():
-    left = plan(tf.data.Dataset.range(11).batch(4), rank=1, size=2).skip(2)
-    assert [part.numpy().tolist() for part in read(left)] == [[10]]
+def test_skip():
+    left = global_input(tf.data.Dataset.range(11).batch(4), rank=1, size=2).skip(2)
+    assert [shard.numpy().tolist() for shard in read(left)] == [[10]]
 
 
-def test_what_a_batch_is_like_is_known_without_reading():
+def test_batch_like_reads_only_for_unknown_shapes():
     read = []
-    rows = tf.data.Dataset.range(4).map(lambda x: tf.py_function(lambda x: read.append(1) or x, [x], tf.int64))
-    known = rows.map(lambda x: {"a": tf.reshape(x, [1])}).batch(2)
-    assert plan(known).batch_like(may_read=True) == {"a": tf.TensorSpec([None, 1], tf.int64)}
-    assert plan(rows.batch(2)).batch_like(may_read=False).dtype == tf.int64
+    samples = tf.data.Dataset.range(4).map(lambda x: tf.py_function(lambda x: read.append(1) or x, [x], tf.int64))
+    known = samples.map(lambda x: {"a": tf.reshape(x, [1])}).batch(2)
+    assert global_input(known).batch_like(may_read=True) == {"a": tf.TensorSpec([None, 1], tf.int64)}
+    assert global_input(samples.batch(2)).batch_like(may_read=False).dtype == tf.int64
     assert not read
-    assert plan(rows.batch(2)).batch_like(may_read=True).shape == [2]
+    assert global_input(samples.batch(2)).batch_like(may_read=True).shape == [2]
     assert len(read) == 2
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_nobody_waits_for_the_tuner_of_tf_data_unless_asked(asked):
+def test_the_autotuner_is_off_unless_asked_for(asked):
     options = tf.data.Options()
     if asked:
         options.autotune.enabled = True
@@ -74,3 +76,15 @@ def test_nobody_waits_for_the_tuner_of_tf_data_unless_asked(asked):
 def test_all_epochs_read_one_dataset_since_tf_data_optimizes_each_new_one():
     batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(8).batch(4))
     assert iter(batches)._iterator._dataset is iter(batches)._iterator._dataset
+
+
+def test_a_tf_function_can_iterate_a_distributed_dataset_but_not_skip():
+    batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(8).batch(4))
+    assert tf.function(lambda dataset: next(iter(dataset)))(batches).numpy().tolist() == [0, 1, 2, 3]
+    with refused(UsageError, steps=1):
+        tf.function(lambda dataset: dataset.skip(1))(batches)
+
+
+def test_only_datasets_are_explained():
+    with refused(ArgumentTypeError, dataset="ndarray"):
+        HierarchicalStrategy(["CPU:0"]).explain_input(np.ones(4))

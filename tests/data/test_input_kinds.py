@@ -15,7 +15,7 @@ from tests.references import alone
 from tests.training import assert_same_training, dense, init
 
 L = keras.layers
-ROWS, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 rows
+SAMPLES, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 samples
 STEPS = 3
 KERAS_3 = not keras.__version__.startswith("2.")
 NAMES, SIZES = ("a", "b"), (3, 2)
@@ -74,8 +74,8 @@ ONE_BY_ONE = {
 
 def some_data(num_inputs):
     rng = np.random.default_rng(0)
-    inputs = tuple(rng.normal(size=(ROWS, size)).astype("float32") for size in SIZES[:num_inputs])
-    return inputs, sum(part.sum(1, keepdims=True) for part in inputs), np.linspace(0, 2, ROWS, dtype="float32")
+    inputs = tuple(rng.normal(size=(SAMPLES, size)).astype("float32") for size in SIZES[:num_inputs])
+    return inputs, sum(part.sum(1, keepdims=True) for part in inputs), np.linspace(0, 2, SAMPLES, dtype="float32")
 
 
 def build(num_inputs):
@@ -167,8 +167,8 @@ def test_ranks_read_the_same_batches_of_a_generator():
         model.compile(keras.optimizers.SGD(0.0), "mse")
     trained = numbered()
     losses = [model.fit(trained, steps_per_epoch=1, shuffle=False, verbose=0).history["loss"][0] for _ in range(4)]
-    rows = np.ones((4, 1), "float32")
-    validated = model.fit(rows, rows, epochs=3, validation_data=numbered(), validation_steps=3, verbose=0).history["val_loss"]
+    samples = np.ones((4, 1), "float32")
+    validated = model.fit(samples, samples, epochs=3, validation_data=numbered(), validation_steps=3, verbose=0).history["val_loss"]
     # In each epoch Keras 3 gives the batches 0 and 1 again, and another one; Keras 2 gives three that follow each other.
     others = 3 * np.array(validated) - 1
     if not KERAS_3:
@@ -178,14 +178,14 @@ def test_ranks_read_the_same_batches_of_a_generator():
 
 
 @on_ranks(Layout(1, 2))
-def test_a_loop_within_fit_reads_its_own_rows():
+def test_a_custom_loop_within_fit_gets_shards():
     strategy = tfdist.HierarchicalStrategy()
     seen = []
 
     class Loop(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
-            rows = tf.data.Dataset.range(4).batch(4)
-            for batch in strategy.experimental_distribute_dataset(rows):
+            samples = tf.data.Dataset.range(4).batch(4)
+            for batch in strategy.experimental_distribute_dataset(samples):
                 seen.extend(part.numpy().tolist() for part in strategy.experimental_local_results(batch))
 
     with strategy.scope():
@@ -195,8 +195,8 @@ def test_a_loop_within_fit_reads_its_own_rows():
     assert seen == [[0, 1], [2, 3]]
 
 
-class KnowsItsRows(keras.layers.Layer):
-    """Needs the number of rows when the step is traced, as layers with a state for each row do."""
+class NeedsStaticBatchSize(keras.layers.Layer):
+    """Needs the batch size when the step is traced, as layers with per-sample state do."""
 
     def build(self, input_shape):
         self.built_for = tuple(input_shape)
@@ -218,8 +218,8 @@ def test_models_are_built_by_what_a_replica_is_given():
             model.compile("sgd", "mse")
         return model, model.fit(data, shuffle=False, verbose=0, **kwargs).history
 
-    rows = tf.data.Dataset.from_tensor_slices((x, y)).batch(4, drop_remainder=True)
-    results = [fit(scope, lambda: [KnowsItsRows()], rows) for scope in (strategy.scope(), contextlib.nullcontext())]
+    samples = tf.data.Dataset.from_tensor_slices((x, y)).batch(4, drop_remainder=True)
+    results = [fit(scope, lambda: [NeedsStaticBatchSize()], samples) for scope in (strategy.scope(), contextlib.nullcontext())]
     assert [model.layers[0].built_for for model, _ in results] == [(2, 3), (4, 3)]
     assert_same_training(results)
 
@@ -234,7 +234,7 @@ def test_models_are_built_by_what_a_replica_is_given():
 
 
 def without_length(x, y):
-    """Rows of which the dataset does not know the length, and Keras 3 must, to build a model."""
+    """Samples whose length the dataset does not know, though Keras 3 needs it to build a model."""
     return (tf.boolean_mask(x, tf.ones(tf.shape(x), bool)) if KERAS_3 else x), y
 
 
@@ -244,10 +244,10 @@ def looked_at(dataset):
 
 
 SHUFFLED = {
-    "rows": lambda rows: rows.shuffle(16, seed=3).batch(4),
-    "looked at": lambda rows: looked_at(rows.map(lambda x, y: (2 * x, y)).shuffle(16, seed=3).batch(4)),
-    "of unknown length": lambda rows: rows.map(without_length).shuffle(16, seed=3).batch(4),
-    "padded": lambda rows: rows.shuffle(16, seed=3).map(without_length).padded_batch(4),
+    "samples": lambda samples: samples.shuffle(16, seed=3).batch(4),
+    "looked at": lambda samples: looked_at(samples.map(lambda x, y: (2 * x, y)).shuffle(16, seed=3).batch(4)),
+    "of unknown length": lambda samples: samples.map(without_length).shuffle(16, seed=3).batch(4),
+    "padded": lambda samples: samples.shuffle(16, seed=3).map(without_length).padded_batch(4),
 }
 
 
@@ -271,8 +271,8 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
-def test_text_is_padded_to_the_longest_row_of_all_ranks():
-    """The model sees the padding, so that a rank which padded to its own longest row would train otherwise."""
+def test_text_is_padded_to_the_longest_sample_of_all_ranks():
+    """The model sees the padding, so that a rank which padded to its own longest sample would train differently."""
     strategy = tfdist.HierarchicalStrategy()
     words = tf.data.Dataset.range(20).map(lambda number: (tf.range(number % 7 + 1), tf.ones([1]))).padded_batch(BATCH)
     weights = []

@@ -67,7 +67,7 @@ def test_not_pure(reason):
     assert why_not_pure(tf.data.Dataset.from_tensors(x).map(NOT_PURE[reason])._map_func.function.graph) == reason
 
 
-def test_functions_that_are_called_are_looked_at():
+def test_called_functions_are_analyzed():
     twice = tf.function(lambda x: random_inside(x) * 2)
     for function in (random_inside, twice, lambda x: tf.map_fn(lambda row: row + tf.random.normal([]), x)):
         assert why_not_pure(trace(function, tf.TensorSpec([3])).graph).startswith("draws random numbers (Random")
@@ -95,6 +95,6 @@ def test_trace_calls_as_map_does():
         trace(lambda x: tf.concat([x, x], axis=2), tf.TensorSpec([8]))
 
 
-def test_a_seed_is_drawn_for_each_run_by_ops_without_a_state():
+def test_stateless_ops_that_draw_a_seed():
     pooled = lambda x: tf.nn.fractional_max_pool(x, [1, 1.5, 1.5, 1])[0]  # noqa: E731
     assert why_not_pure(trace(pooled, tf.TensorSpec([8, 9, 9, 1])).graph) == "draws random numbers (FractionalMaxPool)"

@@ -1,4 +1,4 @@
-"""What is judged to be row by row gives the same rows for a part of a batch; what is not is never judged to be."""
+"""A function judged to be per-sample gives the same results on a shard; no other is ever judged so."""
 
 import keras
 import numpy as np
@@ -7,12 +7,12 @@ import tensorflow as tf
 
 from tfdist.data.map_analysis.functions import trace, why_not_per_sample
 
-ROWS = 7
+SAMPLES = 7
 RANDOM = np.random.default_rng(0)
-IMAGES = tf.constant(RANDOM.integers(0, 256, (ROWS, 8, 8, 3)), tf.uint8)
-TABLE = tf.constant(RANDOM.normal(size=(ROWS, 4)), tf.float32)
-SQUARES = tf.constant(RANDOM.normal(size=(ROWS, 4, 4)), tf.float32)
-LABELS = tf.constant(RANDOM.integers(0, 4, ROWS), tf.int32)
+IMAGES = tf.constant(RANDOM.integers(0, 256, (SAMPLES, 8, 8, 3)), tf.uint8)
+TABLE = tf.constant(RANDOM.normal(size=(SAMPLES, 4)), tf.float32)
+SQUARES = tf.constant(RANDOM.normal(size=(SAMPLES, 4, 4)), tf.float32)
+LABELS = tf.constant(RANDOM.integers(0, 4, SAMPLES), tf.int32)
 WORDS = tf.constant(["1", "22", "3", "4", "22", "1", "7"])
 WEIGHTS = tf.constant([0.5, 1.0, 2.0, 3.0])
 VARIABLE = tf.Variable(WEIGHTS)
@@ -22,7 +22,7 @@ EXAMPLES = tf.constant(
         tf.train.Example(
             features=tf.train.Features(feature={"a": tf.train.Feature(float_list=tf.train.FloatList(value=[row, 1.0]))})
         ).SerializeToString()
-        for row in range(ROWS)
+        for row in range(SAMPLES)
     ]
 )
 
@@ -37,7 +37,7 @@ def halved(x):
     return x / 2
 
 
-def rows(x):
+def batch_size(x):
     return tf.shape(x)[0]
 
 
@@ -54,12 +54,15 @@ FINE = {
     "standardised": (lambda x: (tf.cast(x, tf.float32) - [1.0, 2.0, 3.0]) / tf.constant([[[[4.0, 5.0, 6.0]]]]), IMAGES),
     "one hot": (lambda x, y: (x, tf.one_hot(y, 10)), IMAGES, LABELS),
     "dictionary": (features, {"a": TABLE, "b": TABLE[:, 0]}, LABELS),
-    "zeros": (lambda x: (x, tf.zeros((tf.shape(x)[0], 1)), tf.fill([rows(x)], 3), tf.ones_like(x), tf.ones(rows(x))), TABLE),
-    "tiled": (lambda x: tf.tile([[1.0, 2.0]], [rows(x), 1]) + tf.broadcast_to([1.0, 2.0], [rows(x), 2]), TABLE),
+    "zeros": (
+        lambda x: (x, tf.zeros((tf.shape(x)[0], 1)), tf.fill([batch_size(x)], 3), tf.ones_like(x), tf.ones(batch_size(x))),
+        TABLE,
+    ),
+    "tiled": (lambda x: tf.tile([[1.0, 2.0]], [batch_size(x), 1]) + tf.broadcast_to([1.0, 2.0], [batch_size(x), 2]), TABLE),
     "flat": (lambda x: tf.reshape(x, (tf.shape(x)[0], -1)), IMAGES),
     "flat, -1": (lambda x: tf.reshape(x, (-1, 8 * 8 * 3)), IMAGES),
     "flat, shape": (lambda x: tf.reshape(x, tf.concat([tf.shape(x)[:1], [-1]], 0)), IMAGES),
-    "flat, dynamic": (lambda x: tf.reshape(x, (rows(x), tf.shape(x)[1] * tf.shape(x)[2], 3)), IMAGES),
+    "flat, dynamic": (lambda x: tf.reshape(x, (batch_size(x), tf.shape(x)[1] * tf.shape(x)[2], 3)), IMAGES),
     "channel": (lambda x: tf.expand_dims(x[..., 0], -1), IMAGES),
     "new axes": (lambda x: (x[..., tf.newaxis], x[:, tf.newaxis], tf.squeeze(tf.expand_dims(x, 1), [1])), TABLE),
     "slices": (lambda x: (x[:, 0], x[..., :3], x[:, ::-1], x[:, 1:-1], tf.slice(x, [0, 1], [-1, 2])), TABLE),
@@ -124,8 +127,8 @@ NOT = {
     "one row": (lambda x: tf.reshape(x, (1, -1)), TABLE),
     "similarities": (lambda x: tf.matmul(x, tf.transpose(x)), TABLE),
     "covariance": (lambda x: tf.matmul(x, x, transpose_a=True), TABLE),
-    "a constant for each row": (lambda x: x + tf.constant(np.ones((ROWS, 1), "float32")), TABLE),
-    "only a constant": (lambda x: tf.constant(np.ones((ROWS, 1), "float32")), TABLE),
+    "a constant for each row": (lambda x: x + tf.constant(np.ones((SAMPLES, 1), "float32")), TABLE),
+    "only a constant": (lambda x: tf.constant(np.ones((SAMPLES, 1), "float32")), TABLE),
     "vectors": (lambda x, y: x + tf.cast(y, tf.float32), TABLE[:4], LABELS[:4]),
     "first row": (lambda x: x[0], TABLE),
     "first rows": (lambda x: x[:2], TABLE),
@@ -158,9 +161,9 @@ NOT = {
     "colour of a vector": (lambda x: tf.image.rgb_to_hsv(x), TABLE[:3, 0]),
     "equal shapes": (lambda x: x == tf.constant([1.0, 2.0]), TABLE),  # False, not a row of them
     "condition on the batch": (lambda x: tf.cond(tf.reduce_sum(x) > 0, lambda: x, lambda: -x), TABLE),
-    "checked rows": (lambda x: (tf.debugging.assert_equal(tf.shape(x)[0], ROWS), x)[1], TABLE),
+    "checked rows": (lambda x: (tf.debugging.assert_equal(tf.shape(x)[0], SAMPLES), x)[1], TABLE),
     "checked mean": (lambda x: (tf.debugging.assert_less(tf.reduce_mean(x), 9.0), x)[1], TABLE),
-    "ensured rows": (lambda x: tf.ensure_shape(x, [ROWS, 4]), TABLE),
+    "ensured rows": (lambda x: tf.ensure_shape(x, [SAMPLES, 4]), TABLE),
     "scalar": (lambda x, y: (x, y), TABLE, tf.constant(3.0)),
     "ragged": (lambda x: x * 2, tf.ragged.constant([[1], [2, 3]])),
     "sparse": (lambda x: x, tf.sparse.from_dense(TABLE)),
@@ -178,12 +181,12 @@ def traced(function, *batch):
 
 
 @pytest.mark.parametrize("name", FINE)
-def test_rows_are_the_same_in_a_part(name):
+def test_per_sample_functions_give_the_same_on_a_shard(name):
     function, batch = traced(*FINE[name])
     assert why_not_per_sample(function.graph) == ""
     whole = function(*batch)
     tolerance = 1e-5 if name == "rounded" else 0  # which values are computed together depends on their number
-    for start, end in ((0, ROWS), (0, 1), (2, 5), (3, 7), (4, 4)):
+    for start, end in ((0, SAMPLES), (0, 1), (2, 5), (3, 7), (4, 4)):
         part = function(*(each[start:end] if each.shape.rank else each for each in batch))
         for one, other in zip(whole, part, strict=True):
             if one.dtype == tf.string:
@@ -193,7 +196,7 @@ def test_rows_are_the_same_in_a_part(name):
 
 
 @pytest.mark.parametrize("name", NOT)
-def test_not_row_by_row(name):
+def test_not_per_sample(name):
     assert why_not_per_sample(traced(*NOT[name])[0].graph)
 
 

@@ -1,4 +1,4 @@
-"""What ranks read of batches that can be read in part is, put together, what one process reads."""
+"""The partial reads of all ranks add up to what one process reads."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ COUNT = 407
 LAYOUTS = ((1, 2), (2, 1), (2, 2), (3, 1))
 
 
-def rows(source):
+def samples(source):
     return grain.MapDataset.source(source).seed(3).shuffle().map(Double()).random_map(WithNoise())
 
 
@@ -26,22 +26,22 @@ def loader(source, workers=0, epochs=1, **kwargs):
     return grain.DataLoader(data_source=source, sampler=sampler, operations=operations, worker_count=workers)
 
 
-CUT = {
-    "batch": lambda source: rows(source).batch(40),
-    "drop_remainder": lambda source: rows(source).batch(40, drop_remainder=True),
-    "fewer rows than replicas": lambda source: rows(source)[:41].batch(40),
-    "repeat": lambda source: rows(source).batch(40).repeat(2),
-    "repeat before": lambda source: rows(source).repeat(2).batch(40),
-    "batches in another order": lambda source: rows(source).batch(40).shuffle(seed=1)[1:8].repeat(2),
+PARTIAL_READS = {
+    "batch": lambda source: samples(source).batch(40),
+    "drop_remainder": lambda source: samples(source).batch(40, drop_remainder=True),
+    "fewer samples than replicas": lambda source: samples(source)[:41].batch(40),
+    "repeat": lambda source: samples(source).batch(40).repeat(2),
+    "repeat before": lambda source: samples(source).repeat(2).batch(40),
+    "batches in another order": lambda source: samples(source).batch(40).shuffle(seed=1)[1:8].repeat(2),
     "DataLoader": loader,
     "DataLoader, drop_remainder": lambda source: loader(source, epochs=2, drop_remainder=True),
     "DataLoader, 2 workers": lambda source: loader(source, workers=2),
 }
 WHOLE = {
-    "no batches": rows,
-    "map of batches": lambda source: rows(source).batch(40).map(lambda batch: batch),
-    "own way to make a batch": lambda source: rows(source).batch(40, batch_fn=list),
-    "iterable": lambda source: rows(source).batch(40).to_iter_dataset(),
+    "no batches": samples,
+    "map of batches": lambda source: samples(source).batch(40).map(lambda batch: batch),
+    "custom batch function": lambda source: samples(source).batch(40, batch_fn=list),
+    "iterable": lambda source: samples(source).batch(40).to_iter_dataset(),
     "DataLoader without batches": lambda source: grain.DataLoader(
         data_source=source, sampler=grain.samplers.SequentialSampler(COUNT), operations=[Double()]
     ),
@@ -49,26 +49,26 @@ WHOLE = {
 }
 
 
-@pytest.mark.parametrize("kind", CUT)
+@pytest.mark.parametrize("kind", PARTIAL_READS)
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_grain_is_read_in_part(kind, layout):
     size, num_local = layout
     if "workers" in kind and layout != (2, 1):
         pytest.skip("starting workers takes seconds")
     source = Numbers(COUNT)
-    expected = list(CUT[kind](Numbers(COUNT)))
+    expected = list(PARTIAL_READS[kind](Numbers(COUNT)))
     topology = Topology(tuple(map(str, range(size))), (num_local,) * size)
-    batches = read_grain(CUT[kind](source))
+    batches = read_grain(PARTIAL_READS[kind](source))
     assert len(batches) == len(expected)
     ranks = [OwnRows(batches, World(rank, topology)) for rank in range(size)]
     for index, whole in enumerate(expected):
         found = [rank[index] for rank in ranks]
         assert len({int(each[MARK][0]) for each in found}) == 1
-        parts = [found[rank][PARTIAL][local] for rank in range(size) for local in range(num_local)]
-        for mine, other in zip(zip(*parts, strict=True), whole, strict=True):
+        shards = [found[rank][PARTIAL][local] for rank in range(size) for local in range(num_local)]
+        for mine, other in zip(zip(*shards, strict=True), whole, strict=True):
             np.testing.assert_array_equal(np.concatenate(mine), other)
-    num_rows = sum(len(labels) for _, labels in expected)
-    assert len(source.fetched) <= 1.05 * num_rows + size * num_local
+    num_samples = sum(len(labels) for _, labels in expected)
+    assert len(source.fetched) <= 1.05 * num_samples + size * num_local
 
 
 @pytest.mark.parametrize("kind", WHOLE)

@@ -1,4 +1,4 @@
-"""Data that each rank reads for itself, by the policies FILE and OFF: each row is trained on once, and no file is read twice."""
+"""Per-rank data, with the policies FILE and OFF: each sample is trained on once, and no file is read twice."""
 
 import logging
 import os
@@ -6,35 +6,36 @@ import pathlib
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tfdist.errors import UnsupportedError
 
 Dataset = tf.data.Dataset
 POLICY = tf.data.experimental.AutoShardPolicy
-ROWS_OF_FILES, FILLING_BYTES = (6, 2, 5, 7, 4), 100_000
-ROWS, BATCH = sum(ROWS_OF_FILES), 8
-EYE, FAR = np.eye(ROWS, dtype="float32"), np.float32([99])
+SAMPLES_OF_FILES, FILLING_BYTES = (6, 2, 5, 7, 4), 100_000
+SAMPLES, BATCH = sum(SAMPLES_OF_FILES), 8
+EYE, FAR = np.eye(SAMPLES, dtype="float32"), np.float32([99])
 
 
 def files():
-    """Of other sizes; the same names on all ranks, in a folder of each rank's own."""
+    """Files of different sizes, with the same names in each rank's own folder."""
     os.makedirs("files", exist_ok=True)
-    rows = iter(EYE)
-    for number, count in enumerate(ROWS_OF_FILES):
+    samples = iter(EYE)
+    for number, count in enumerate(SAMPLES_OF_FILES):
         with tf.io.TFRecordWriter(f"files/{number}") as records:
             for _ in range(count):
-                records.write(next(rows).tobytes() + bytes(FILLING_BYTES))
-    return [f"files/{number}" for number in range(len(ROWS_OF_FILES))]
+                records.write(next(samples).tobytes() + bytes(FILLING_BYTES))
+    return [f"files/{number}" for number in range(len(SAMPLES_OF_FILES))]
 
 
 def decode(record):
-    return tf.ensure_shape(tf.io.decode_raw(tf.strings.substr(record, 0, 4 * ROWS), tf.float32), [ROWS]), FAR
+    return tf.ensure_shape(tf.io.decode_raw(tf.strings.substr(record, 0, 4 * SAMPLES), tf.float32), [SAMPLES]), FAR
 
 
-def rows(own):
+def samples(own):
     return Dataset.from_tensor_slices((own, np.full((len(own), 1), FAR))).batch(4)
 
 
@@ -46,8 +47,8 @@ def by(policy, dataset):
 
 def counting_model(strategy):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((ROWS,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
-        # The gradient of a row is -1, whatever the batch it is in, while it is far from its target.
+        model = keras.Sequential([keras.Input((SAMPLES,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        # The gradient of a sample is -1, whatever the batch it is in, while it is far from its target.
         model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError(reduction="sum"))
     return model
 
@@ -69,8 +70,8 @@ def test_each_file_is_read_by_one_rank():
         "one after the other": Dataset.from_tensor_slices(names).flat_map(tf.data.TFRecordDataset),
         "interleaved": Dataset.from_tensor_slices(names).interleave(tf.data.TFRecordDataset, cycle_length=2),
         "by one reader": tf.data.TFRecordDataset(names),
-        "of one length": tf.data.FixedLengthRecordDataset(names, 4 * ROWS + FILLING_BYTES + 16, header_bytes=0).map(
-            lambda record: tf.strings.substr(record, 12, 4 * ROWS)
+        "of one length": tf.data.FixedLengthRecordDataset(names, 4 * SAMPLES + FILLING_BYTES + 16, header_bytes=0).map(
+            lambda record: tf.strings.substr(record, 12, 4 * SAMPLES)
         ),
         "listed": Dataset.list_files("files/*", shuffle=False).interleave(tf.data.TFRecordDataset, num_parallel_calls=2),
     }
@@ -86,34 +87,33 @@ def test_each_file_is_read_by_one_rank():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_files_that_cannot_be_shared():
+def test_wrong_use_of_a_policy_is_reported():
     os.chdir(os.environ["TMPDIR"])
     strategy, names = tfdist.HierarchicalStrategy(), files()
-    for listed, message in ((names[:1], "Received: 1 files, 2 ranks"), (names[strategy.rank :], "other files on some ranks")):
-        with pytest.raises(ValueError, match=message):
+    for listed, facts in ((names[:1], {"files": 1, "ranks": 2}), (names[strategy.rank :], {"different_file_lists": 2})):
+        with refused(UnsupportedError, **facts):
             counting_model(strategy).fit(
                 by(POLICY.FILE, tf.data.TFRecordDataset(listed).map(decode).batch(4)), shuffle=False, verbose=0
             )
+    check_the_same_data_on_all_ranks_warns(strategy)
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
-def test_ranks_may_have_more_rows_than_others():
+def test_ranks_may_have_more_samples_than_others():
     strategy = tfdist.HierarchicalStrategy()
-    cut = [0, 15, 18, ROWS] if strategy.size == 3 else [0, 18, ROWS]
+    cut = [0, 15, 18, SAMPLES] if strategy.size == 3 else [0, 18, SAMPLES]
     own = EYE[cut[strategy.rank] : cut[strategy.rank + 1]]
     model = counting_model(strategy)
-    model.fit(by(POLICY.OFF, rows(own)), epochs=2, shuffle=False, verbose=0)
+    model.fit(by(POLICY.OFF, samples(own)), epochs=2, shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_the_same_data_on_all_ranks_is_said():
+def check_the_same_data_on_all_ranks_warns(strategy):
     warnings = []
     handler = logging.Handler()
     handler.emit = lambda record: warnings.append(record.getMessage())
     logging.getLogger("tfdist").addHandler(handler)
-    strategy = tfdist.HierarchicalStrategy()
     model = counting_model(strategy)
-    model.fit(by(POLICY.OFF, rows(EYE)), shuffle=False, verbose=0)
+    model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
-    assert any("all ranks seem to be given the same rows" in each for each in warnings) == strategy.is_chief
+    assert any("all ranks seem to be given the same samples" in each for each in warnings) == strategy.is_chief

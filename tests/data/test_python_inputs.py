@@ -1,4 +1,4 @@
-"""Data that is no `tf.data.Dataset`: each rank reads its own rows, where it can be read in part."""
+"""Inputs other than a `tf.data.Dataset`: each rank reads only its shards, where partial reads are possible."""
 
 import importlib.util
 import math
@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from tests.callbacks.test_checkpoint_and_resume import crashed, run, shared_folder
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import alone
 from tests.training import some_data
@@ -15,14 +16,15 @@ from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.partial_reads import OwnRows
+from tfdist.errors import UnsupportedError
 
 KERAS_3 = not keras.__version__.startswith("2.")
 PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
-ROWS, BATCH = 404, 16  # the last batch has 4 rows
+ROWS, BATCH = 404, 16  # the last batch has 4 samples
 
 
 class Rows(PyDataset):
-    """Batches that can be read in part, and the number of rows that were."""
+    """Batches that can be read in part, and that count the samples read."""
 
     def __init__(self, seed=0, **kwargs):
         super().__init__(**kwargs)
@@ -59,7 +61,7 @@ def build():
 
 
 def trained(model, data, **kwargs):
-    """What `fit`, `evaluate` and `predict` make of data that is made anew for each."""
+    """The results of `fit`, `evaluate` and `predict`, each on newly created data."""
     history = model.fit(data(), validation_data=data(), epochs=2, verbose=0, **kwargs).history
     weights = [each.ravel() for each in model.get_weights()]
     return [*history.values(), *weights, model.evaluate(data(), verbose=0), model.predict(data(), verbose=0)]
@@ -90,19 +92,20 @@ def test_a_pydataset_is_read_in_part():
     assert np.isfinite(weighted.history["loss"]).all()
 
 
-def test_rows_that_were_not_asked_for():
+def test_rows_must_return_the_requested_slice():
     data = Rows()
     data.rows = lambda index, start, end: (data.x[:BATCH], data.y[:BATCH])
-    with pytest.raises(ValueError, match=r"must return the rows from `start` to `stop - 1`.* Received: 16 rows of rows\(0, 0, 8\)"):
+    with refused(UnsupportedError, dataset="Rows", index=0, start=0, stop=8, returned=16):
         OwnRows(data, World(0, Topology(("a", "b"), (1, 1))))[0]
     data.rows = lambda index, start, end: (data.x[: end - start], data.y[: end - start])
-    with pytest.raises(ValueError, match=r"by rows\(0, 1, 2\) another row than the second one"):
+    with refused(UnsupportedError, index=0, start=1, stop=2) as caught:
         OwnRows(data, World(0, Topology(("a", "b"), (1, 1)))).look()
+    assert "returned" not in caught.value.received
 
 
 def fails_on_all_ranks(model, data, cause, **kwargs):
     """Ranks that read different data say so, and why."""
-    with pytest.raises(Exception, match="All ranks must read the same rows") as caught:
+    with pytest.raises(Exception, match="All ranks must read the same samples") as caught:
         model.fit(data, verbose=0, **kwargs)
     assert cause in str(caught.value), str(caught.value)
 
@@ -131,7 +134,7 @@ def test_torch_loaders_that_differ():
 
 
 def pairs(count=ROWS):
-    """A grain dataset of rows, and the list of those that were fetched."""
+    """A grain dataset of samples, and the list of those that were fetched."""
     import grain
 
     whole, fetched = Rows(), []
@@ -161,7 +164,7 @@ def test_grain_datasets():
     whole = trained(model, lambda: pairs()[0].batch(BATCH).map(lambda batch: batch), shuffle=False)
     assert len(whole) == len(expected)
     other = data.shuffle(seed=strategy.rank).batch(BATCH)
-    fails_on_all_ranks(model, other, "it is shuffled by another seed", shuffle=False)
+    fails_on_all_ranks(model, other, "it is shuffled with a different seed", shuffle=False)
 
 
 class Shuffled(PyDataset):
@@ -190,24 +193,24 @@ class Shuffled(PyDataset):
         return self.rows(index, 0, self.num_rows(index))
 
 
-def check_it_goes_on(data):
-    """Between two epochs, and within one, with data that each start of a script makes anew."""
+def check_resumes(data, name=""):
+    """Resumes between epochs and within one, with data that each start of the script creates again."""
     strategy = HierarchicalStrategy()
     kwargs = {"data": data, "strategy": strategy, "settings": {"every_steps": 1}}
-    whole, _ = run(shared_folder(strategy, "whole"), 3, **kwargs)
-    # It is killed in the second epoch, and begun again to the end of that one, and once more to the end of all.
-    crashed(shared_folder(strategy, "parts"), 2, [(1, 2)], list, **kwargs)
-    parts, _ = run(shared_folder(strategy, "parts"), 3, **kwargs)
+    whole, _ = run(shared_folder(strategy, f"whole{name}"), 3, **kwargs)
+    # Killed in the second epoch, resumed to the end of that one, and resumed again to the end.
+    crashed(shared_folder(strategy, f"parts{name}"), 2, [(1, 2)], list, **kwargs)
+    parts, _ = run(shared_folder(strategy, f"parts{name}"), 3, **kwargs)
     for mine, other in zip(parts.get_weights(), whole.get_weights(), strict=True):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pydataset_goes_on_where_it_was():
-    check_it_goes_on(lambda: {"x": Shuffled(), "shuffle": KERAS_3})  # Keras 2 shuffles by Python's global generator
+    check_resumes(lambda: {"x": Shuffled(), "shuffle": KERAS_3})  # Keras 2 shuffles by Python's global generator
 
 
-def grain_rows():
+def grain_batches():
     import grain
 
     x, y = some_data()
@@ -216,13 +219,7 @@ def grain_rows():
 
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
 @on_ranks(Layout(2, 1, "mpi"))
-def test_grain_goes_on_where_it_was():
+def test_grain_resumes():
     pytest.importorskip("grain")
-    check_it_goes_on(lambda: {"x": grain_rows(), "shuffle": False})
-
-
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
-@on_ranks(Layout(2, 1, "mpi"))
-def test_grain_without_an_end_goes_on_where_it_was():
-    pytest.importorskip("grain")
-    check_it_goes_on(lambda: {"x": grain_rows().repeat(), "steps_per_epoch": 3, "shuffle": False})
+    check_resumes(lambda: {"x": grain_batches(), "shuffle": False})
+    check_resumes(lambda: {"x": grain_batches().repeat(), "steps_per_epoch": 3, "shuffle": False}, "-endless")

@@ -37,7 +37,7 @@ def test_training_is_the_same():
 
 
 @on_ranks(Layout(1, devices=2))
-def test_a_batch_is_on_its_devices_and_an_iterator_goes_back():
+def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     strategy = tfdist.HierarchicalStrategy()
     dataset = tf.data.Dataset.range(12).map(lambda number: (tf.cast(number, tf.float32), tf.strings.as_string(number))).batch(4)
     batches = iter(strategy.experimental_distribute_dataset(dataset))

@@ -1,6 +1,6 @@
-"""What ranks read of a dataset is, put together, what one process reads.
+"""The shards that ranks read of a dataset add up to what one process reads.
 
-With `TFDIST_ALL_LAYOUTS=1`, each dataset is read in each layout; else in one of those that have what the others have, by turns.
+With `TFDIST_ALL_LAYOUTS=1`, each dataset is read in each layout; else in one of the two most general, in turns.
 """
 
 import os
@@ -15,67 +15,67 @@ from tfdist.cluster.world import World
 from tfdist.data.batches import pad_to_longest
 from tfdist.data.datasets.chain import read_chain
 from tfdist.data.datasets.global_input import GlobalInput
-from tfdist.data.sharding_plan import plan_sharing
+from tfdist.data.sharding_plan import plan_sharding
 
 LAYOUTS = [(2, 2), (3, 1), (1, 2), (2, 1)]
 
 
 def batches_of(make):
     tf.random.set_seed(1)
-    return [tf.nest.map_structure(_rows, batch) for batch in make()]
+    return [tf.nest.map_structure(_values, batch) for batch in make()]
 
 
-def publish_variables(make, size, num_local):
-    """The batches of all ranks, by the plans that they would have."""
+def joined_batches(make, size, num_local):
+    """The batches of all ranks, from the batch sources that they would have."""
     ranks = []
     for rank in range(size):
         tf.random.set_seed(1)
-        plan = GlobalInput(make(), World(rank, Topology(tuple(map(str, range(size))), (num_local,) * size)))
-        elements = [element if plan.elements == "marked parts" else (0, element) for element in plan.dataset]
-        ranks.append([(int(mark), parts if num_local > 1 else (parts,)) for mark, parts in elements])
+        source = GlobalInput(make(), World(rank, Topology(tuple(map(str, range(size))), (num_local,) * size)))
+        elements = [element if source.elements == "fingerprinted shards" else (0, element) for element in source.dataset]
+        ranks.append([(int(fingerprint), shards if num_local > 1 else (shards,)) for fingerprint, shards in elements])
     for step in zip(*ranks, strict=True):
-        assert len({mark for mark, _ in step}) == 1
-        parts = [step[rank][1][local] for rank in range(size) for local in range(num_local)]
-        if plan.padding:
-            longest = max(part.shape[1] for part in parts)
-            parts = [
-                pad_to_longest((part,), plan.padding, lambda _, size=longest: tf.constant(size, tf.int64))[0] for part in parts
+        assert len({fingerprint for fingerprint, _ in step}) == 1
+        shards = [step[rank][1][local] for rank in range(size) for local in range(num_local)]
+        if source.padding:
+            longest = max(shard.shape[1] for shard in shards)
+            shards = [
+                pad_to_longest((shard,), source.padding, lambda _, size=longest: tf.constant(size, tf.int64))[0] for shard in shards
             ]
-        yield tf.nest.map_structure(_join, *parts)
+        yield tf.nest.map_structure(_join, *shards)
 
 
-def _rows(component):
+def _values(component):
     if isinstance(component, tf.SparseTensor):
         return tf.sparse.to_dense(component).numpy().tolist()
     return component.to_list() if isinstance(component, tf.RaggedTensor) else component.numpy()
 
 
-def _join(*parts):
-    rows = list(map(_rows, parts))
-    if isinstance(rows[0], list):
-        return sum(rows, [])
-    return np.concatenate(rows) if rows[0].ndim else rows[0]
+def _join(*shards):
+    samples = list(map(_values, shards))
+    if isinstance(samples[0], list):
+        return sum(samples, [])
+    return np.concatenate(samples) if samples[0].ndim else samples[0]
 
 
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.fingerprint.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
-    make, is_shared = CHAINS[chain]
-    assert plan_sharing(read_chain(make())).is_shared == is_shared
+    make, is_sharded = CHAINS[chain]
+    assert plan_sharding(read_chain(make())).is_sharded == is_sharded
     expected = batches_of(make)
     turn = list(CHAINS).index(chain) % 2
     for size, num_local in LAYOUTS if os.environ.get("TFDIST_ALL_LAYOUTS") else LAYOUTS[turn : turn + 1]:
-        found = list(publish_variables(make, size, num_local))
+        found = list(joined_batches(make, size, num_local))
         assert len(found) == len(expected)
         for batch, whole in zip(found, expected, strict=True):
             tf.nest.map_structure(np.testing.assert_array_equal, batch, whole)
 
 
-def rows_of(make_plan):
-    return [part.numpy().tolist() for _, part in make_plan().dataset]
+def samples_of(create_source):
+    return [shard.numpy().tolist() for _, shard in create_source().dataset]
 
 
-def test_a_dataset_that_is_read_again_goes_on_as_in_one_process():
-    """Each `fit` makes a plan anew."""
+def test_a_dataset_that_is_read_again_continues_as_in_one_process():
+    """Each `fit` creates a new batch source."""
     calls = []
     world = World(0, Topology(("a", "b"), (1, 1)))
 
@@ -87,8 +87,8 @@ def test_a_dataset_that_is_read_again_goes_on_as_in_one_process():
     expected = [next(iter(shuffled)).numpy().tolist() for _ in range(3)]
     tf.random.set_seed(1)
     shuffled = tf.data.Dataset.range(8).map(abs).shuffle(8, seed=1).batch(8)
-    assert [rows_of(lambda: GlobalInput(shuffled, world)) for _ in range(3)] == [[rows[:4]] for rows in expected]
+    assert [samples_of(lambda: GlobalInput(shuffled, world)) for _ in range(3)] == [[samples[:4]] for samples in expected]
     cached = tf.data.Dataset.range(8).map(count).batch(4).cache()
     for _ in range(3):
-        assert rows_of(lambda: GlobalInput(cached, world)) == [[0, 1], [4, 5]]
+        assert samples_of(lambda: GlobalInput(cached, world)) == [[0, 1], [4, 5]]
     assert len(calls) == 4

@@ -1,20 +1,20 @@
 import pytest
 
-from tfdist.data.sharding_plan import explain_sharing, Link, plan_sharing
+from tfdist.data.sharding_plan import explain_plan, Node, plan_sharding
 
 
-def chain(*kinds, **links):
-    """A chain from its source to its end; a kind may be a `Link` without inputs."""
-    link = None
+def chain(*kinds, **nodes):
+    """A chain from its source to its end; a kind may be a `Node` without inputs."""
+    node = None
     for kind in kinds:
-        given = links.get(kind, Link(kind))
-        link = Link(given.kind, (link,) if link else (), given.why_whole, given.row_bytes)
-    return link
+        given = nodes.get(kind, Node(kind))
+        node = Node(given.kind, (node,) if node else (), given.why_global, given.element_bytes)
+    return node
 
 
-def places(share):
-    short = {"all rows": "all", "all rows, unmapped": "before", "own rows": "own"}
-    return [f"{each.link.kind}: {short[each.place]}" for each in share.walk()]
+def scopes(plan):
+    short = {"global": "all", "unmapped": "before", "local": "own"}
+    return [f"{each.node.kind}: {short[each.scope]}" for each in plan.walk()]
 
 
 @pytest.mark.parametrize(
@@ -33,41 +33,47 @@ def places(share):
         (("source", "batch", "map", "filter", "take"), ["take: all", "filter: all"]),
     ],
 )
-def test_where_each_transformation_is_done(kinds, expected):
-    assert places(plan_sharing(chain(*kinds))) == expected
+def test_the_scope_of_each_transformation(kinds, expected):
+    assert scopes(plan_sharding(chain(*kinds))) == expected
 
 
 @pytest.mark.parametrize(
     ("source", "mapped", "reason"),
     [
-        (Link("source", row_bytes=None), Link("map"), "its input's rows differ in shape"),
-        (Link("source", row_bytes=10_000), Link("map", row_bytes=100), "its input is larger than what it returns"),
-        (Link("source"), Link("map", why_whole=lambda: "its function draws"), "its function draws"),
+        (Node("source", element_bytes=None), Node("map"), "its input's rows differ in shape"),
+        (Node("source", element_bytes=10_000), Node("map", element_bytes=100), "its input is larger than what it returns"),
+        (Node("source"), Node("map", why_global=lambda: "its function draws"), "its function draws"),
     ],
 )
-def test_functions_that_are_called_for_all_rows(source, mapped, reason):
-    share = plan_sharing(chain("source", "map", "batch", source=source, map=mapped))
-    assert not share.is_shared
-    assert share.reasons == [reason]
+def test_maps_that_cannot_be_sharded(source, mapped, reason):
+    plan = plan_sharding(chain("source", "map", "batch", source=source, map=mapped))
+    assert not plan.is_sharded
+    assert plan.reasons == [reason]
 
 
-def test_a_function_is_called_later_if_its_input_is_small():
-    decode = Link("map", row_bytes=None)  # images of any size
-    link = chain("source", "decode", "batch", source=Link("source", row_bytes=64), decode=decode)
-    assert plan_sharing(link).is_shared
-    resized = Link("map", link.inputs, row_bytes=600_000)
-    assert plan_sharing(Link("batch", (resized,))).is_shared
+def test_a_map_is_deferred_if_its_input_is_small():
+    decode = Node("map", element_bytes=None)  # images of any size
+    node = chain("source", "decode", "batch", source=Node("source", element_bytes=64), decode=decode)
+    assert plan_sharding(node).is_sharded
+    resized = Node("map", node.inputs, element_bytes=600_000)
+    assert plan_sharding(Node("batch", (resized,))).is_sharded
 
 
-def test_a_row_is_counted_once():
-    source, resize = Link("source", row_bytes=10_000), Link("map", row_bytes=5_000)
-    assert plan_sharing(chain("source", "shuffle", "repeat", "take", "map", "batch", source=source, map=resize)).is_shared
+def test_the_size_of_a_sample_is_counted_once():
+    source, resize = Node("source", element_bytes=10_000), Node("map", element_bytes=5_000)
+    assert plan_sharding(chain("source", "shuffle", "repeat", "take", "map", "batch", source=source, map=resize)).is_sharded
 
 
-def test_what_is_zipped_is_shared_one_by_one():
-    zipped = Link("zip", (chain("source", "map"), chain("source", "filter")))
-    assert places(plan_sharing(Link("batch", (zipped,)))) == ["batch: own", "zip: before", "map: own", "source: all", "filter: all"]
-    assert places(plan_sharing(Link("zip", (chain("source", "map", "batch"), chain("source", "batch"))))) == [
+def test_zipped_datasets_are_planned_separately():
+    zipped = Node("zip", (chain("source", "map"), chain("source", "filter")))
+    assert scopes(plan_sharding(Node("batch", (zipped,)))) == [
+        "batch: own",
+        "zip: before",
+        "map: own",
+        "source: all",
+        "filter: all",
+    ]
+    assert scopes(plan_sharding(Node("zip", (chain("source", "map", "batch"), chain("source", "batch"))))) == [
         "zip: own",
         "batch: own",
         "map: own",
@@ -77,8 +83,8 @@ def test_what_is_zipped_is_shared_one_by_one():
     ]
 
 
-def test_the_plan_in_words():
-    assert explain_sharing(plan_sharing(chain("range", "map", "filter", "map", "shuffle", "batch")), 4).splitlines() == [
+def test_explain_plan():
+    assert explain_plan(plan_sharding(chain("range", "map", "filter", "map", "shuffle", "batch")), 4).splitlines() == [
         "         rows of a rank",
         "batch    its own, 1 of 4",
         "shuffle  all, before they are mapped",

@@ -1,8 +1,10 @@
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tfdist.data.datasets.chain import ramp_of, static_batch_size, unseeded_shuffle
 from tfdist.data.transformations import rampable, steps_of
+from tfdist.errors import InvalidArgumentError
 
 
 def sizes(dataset):
@@ -10,8 +12,8 @@ def sizes(dataset):
 
 
 def test_the_batch_size_of_a_rampable_dataset_changes_between_epochs():
-    rows = tf.data.Dataset.range(22).shuffle(22, seed=1)
-    batches = rampable(rows, 4).map(lambda x: x + 1).prefetch(2)
+    samples = tf.data.Dataset.range(22).shuffle(22, seed=1)
+    batches = rampable(samples, 4).map(lambda x: x + 1).prefetch(2)
     assert static_batch_size(batches) == 4
     assert steps_of(batches) == len(sizes(batches)) == 6
     ramp_of(batches).size.assign(8)
@@ -21,7 +23,7 @@ def test_the_batch_size_of_a_rampable_dataset_changes_between_epochs():
     assert sorted(int(x) for batch in batches for x in batch) == list(range(1, 23))
 
 
-def test_a_rampable_dataset_that_is_made_in_a_scope_has_one_batch_size():
+def test_a_rampable_dataset_created_in_a_scope_has_one_batch_size():
     with tf.distribute.MirroredStrategy(["CPU:0"]).scope():
         assert sizes(rampable(tf.data.Dataset.range(3), 2)) == [2, 1]
 
@@ -37,7 +39,7 @@ def test_steps_that_cannot_be_counted():
 
 @pytest.mark.parametrize("batch_size", [0, 2.0, True])
 def test_wrong_batch_sizes(batch_size):
-    with pytest.raises(ValueError, match=f"1 or more. Received: batch_size={batch_size}"):
+    with refused(InvalidArgumentError, batch_size=batch_size):
         rampable(tf.data.Dataset.range(8), batch_size)
 
 

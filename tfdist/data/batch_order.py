@@ -1,13 +1,23 @@
 """The order of the batches of a shuffled `PyDataset`, for a `fit` that resumes within an epoch."""
 
 import random
+import types
 from collections.abc import Sequence
 
 from tfdist._compat.keras_version import keras_module
+from tfdist._compat.patches import Patch, patch
+
+# Process-wide, as the module is that it replaces; `shuffle` is that of the `BatchOrder` installed last.
+_random = types.SimpleNamespace(Random=random.Random, shuffle=random.shuffle)
+
+
+@patch("Keras 3.15 shuffles the batches of a PyDataset with Python's global generator, and offers no way to restore the order.")
+def _patch_batch_shuffle(patch: Patch) -> None:
+    patch.set(keras_module("src.trainers.data_adapters.py_dataset_adapter"), "random", _random)
 
 
 class BatchOrder:
-    """Takes the place of the `random` module in Keras's adapter, to record and replay its shuffles.
+    """Records and replays the shuffles of Keras's `PyDataset` adapter.
 
     Keras 3.15 draws the order from Python's global generator, whose state has moved on by the time of a checkpoint. Keras 3.16
     derives it from the epoch, and never calls `shuffle` here.
@@ -17,18 +27,16 @@ class BatchOrder:
         replay: Those to use for the next pass, instead of drawing them.
     """
 
-    Random = random.Random
-
     def __init__(self) -> None:
         self.current: Sequence[int] = ()
         self.replay: Sequence[int] = ()
 
     def install(self) -> None:
-        """Lets the shuffles from now on come here."""
-        vars(keras_module("src.trainers.data_adapters.py_dataset_adapter"))["random"] = self
+        """Routes the adapter's shuffles to this object."""
+        _patch_batch_shuffle()
+        _random.shuffle = self._shuffle
 
-    def shuffle(self, indices: list[int]) -> None:
-        """As `random.shuffle`."""
+    def _shuffle(self, indices: list[int]) -> None:
         replay, self.replay = self.replay, ()
         if len(replay) == len(indices):
             indices[:] = replay

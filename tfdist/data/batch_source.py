@@ -1,13 +1,63 @@
 """The batch source: what one rank reads in the steps of a Keras method or a custom training loop."""
 
-from typing import Protocol
+from __future__ import annotations
+
+import abc
+from typing import Literal, Protocol
 
 import tensorflow as tf
 
+from tfdist.data.batches import Padding
+
+Elements = Literal["shards", "fingerprinted shards", "replica batches", "whole batches"]
+"""What an element of a source's dataset is.
+
+```
+shards                 the shard of the one local replica, or a tuple with that of each
+fingerprinted shards   a pair: the fingerprint of all that was read so far, and the shards
+replica batches        the batch of one replica; a step takes an element for each local replica
+whole batches          a batch that the step shards itself
+```
+"""
+
 
 class BatchSource(Protocol):
-    """Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput` and the clients of federated averaging."""
+    """The input of a `RankDataset`. Subclass it to inherit the defaults.
+
+    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput` and the clients of federated averaging.
+
+    Attributes:
+        whole: The dataset that all ranks have in common, if there is one; it explains a mismatch of fingerprints.
+        is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
+    """
+
+    whole: tf.data.Dataset | None = None
+    is_per_rank: bool = False
 
     @property
+    @abc.abstractmethod
     def dataset(self) -> tf.data.Dataset:
-        """What this rank iterates."""
+        """What this rank iterates. Read for each new iterator, so it may change between epochs."""
+
+    @property
+    @abc.abstractmethod
+    def elements(self) -> Elements:
+        """The format of the elements of `dataset`."""
+
+    @property
+    def padding(self) -> Padding:
+        """How to pad shards to the longest sample of all ranks; empty if they need none."""
+        return ()
+
+    @property
+    def num_batches(self) -> tf.Tensor:
+        """The steps of one pass, as a `tf.data` cardinality; equal on all ranks."""
+        return tf.constant(tf.data.UNKNOWN_CARDINALITY, tf.int64)
+
+    @abc.abstractmethod
+    def skip(self, steps: int) -> BatchSource:
+        """The same source without its first steps, to resume within an epoch."""
+
+    def batch_like(self, *, may_read: bool) -> object:
+        """Specs or tensors to build a model from; `may_read` allows reading a batch where shapes are unknown."""
+        return self.dataset.element_spec

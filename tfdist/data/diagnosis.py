@@ -1,77 +1,74 @@
-"""What went wrong where data was read, and why ranks have read different data, as far as it can be told."""
+"""Diagnosis of input errors: why reading failed, and why ranks have read different data."""
 
 import json
 import re
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from tfdist.cluster.settings import differences
 
 NUMBER_BITS = 20
-"""The last bits of a mark are the number of the batch; the others depend on all rows until then."""
+"""The low bits of a fingerprint are the number of the batch; the others depend on all samples read so far."""
 
-# What is looked for in the facts of the ranks, in this order: a fact that differs, or one that is there, and what to say.
+# The causes, in the order in which they are tried: first by a fact that differs between ranks, then by one that any rank has.
 _DIFFERENT = {
-    "shard": "it was cut by `.shard`, and each rank takes its rows of what it is given. Leave `.shard` out, or say that the data "
-    "is this rank's own: options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF",
-    "shuffle seeds": "it is shuffled by another seed on each rank. Make the strategy before the dataset, so that all ranks draw "
-    "the same seeds, or give a seed: shuffle(..., seed=1), image_dataset_from_directory(..., seed=1)",
-    "files, sorted": "the files differ. Look whether they were copied to every host",
-    "files": "the files are listed in another order. Sort the list: sorted(os.listdir(...)), list_files(..., shuffle=False)",
-    "cores": "`interleave` takes as many files in turns as the host's cores let it. Say how many: interleave(..., cycle_length=16)",
-    "elements": "it has not the same length everywhere. Look whether the files were copied to every host",
+    "shard": "it was cut by `.shard`, and each rank shards again what it is given. Remove `.shard`, or declare the data as "
+    "this rank's own: options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF",
+    "shuffle seeds": "it is shuffled with a different seed on each rank. Create the strategy before the dataset, so that all "
+    "ranks draw the same seeds, or give a seed: shuffle(..., seed=1), image_dataset_from_directory(..., seed=1)",
+    "files, sorted": "the files differ. Check that they were copied to every host",
+    "files": "the files are listed in a different order. Sort the list: sorted(os.listdir(...)), list_files(..., shuffle=False)",
+    "cores": "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., cycle_length=16)",
+    "elements": "its length differs between ranks. Check that the files were copied to every host",
 }
 _PRESENT = {
-    "not in order": "it is read with deterministic=False, in the order in which rows happen to be ready. Leave that out, or say "
-    "deterministic=True",
-    "Python": "it comes from Python code, which gives other rows on each rank. Give that code a seed of its own, sort what it "
-    "lists, and iterate over no set",
-    "drawn in parallel": "functions draw random numbers in parallel, in any order. Leave out num_parallel_calls, give rows a seed "
-    'by tfdist.data.augment, or say that rows may differ: check_input="off"',
+    "not in order": "it is read with deterministic=False, so its order depends on timing. Remove that, or pass deterministic=True",
+    "Python": "it comes from Python code that yields different samples on each rank. Seed that code, sort what it lists, and "
+    "do not iterate over sets",
+    "drawn in parallel": "functions draw random numbers in parallel, in any order. Remove num_parallel_calls, seed each sample "
+    'with tfdist.data.augment, or allow samples to differ: check_input="off"',
 }
 _ELSE = (
-    "the arrays that it was made of differ. Give all ranks the whole arrays, since each takes its rows. Make the strategy before "
-    "them, so that all ranks draw the same random numbers, and give a generator of your own a seed, the same on all ranks: "
+    "its source arrays differ. Give all ranks the whole arrays, since each takes its own shard. Create the strategy before "
+    "them, so that all ranks draw the same random numbers, and seed your own generators alike on all ranks: "
     "np.random.default_rng(0)"
 )
 _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 
 
-def explain_difference(marks: Sequence[int], facts: Sequence[str]) -> str:
-    """Says who has read something else, and what to do.
+def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str:
+    """Says which ranks have read different data, and how to fix it.
 
-    The marks are of what each rank has read until now (see `GlobalInput`), 0 if nothing; the facts what its dataset is, as JSON.
+    Each rank gives the fingerprint of all that it has read, 0 if nothing, and `facts_of` its dataset as JSON.
     """
-    known = [json.loads(each) for each in facts]
     ranks: dict[int, list[int]] = {}
-    for rank, mark in enumerate(marks):
-        if mark:
-            ranks.setdefault(mark, []).append(rank)
-    batch = min(mark % 2**NUMBER_BITS for mark in ranks)
+    for rank, fingerprint in enumerate(fingerprints):
+        if fingerprint:
+            ranks.setdefault(fingerprint, []).append(rank)
+    batch = min(fingerprint % 2**NUMBER_BITS for fingerprint in ranks)
     groups = " and ".join("rank " + ", ".join(map(str, group)) for group in ranks.values())
     return (
-        "All ranks must read the same rows in the same order, since each takes its part of each batch. Received: other rows on "
-        f"{groups}, seen at batch {batch} of the dataset. Most likely {likely_cause(known)}."
+        "All ranks must read the same samples in the same order, since each takes its shard of each batch. Received: different "
+        f"samples on {groups}, seen at batch {batch} of the dataset. Most likely {likely_cause(list(map(json.loads, facts)))}."
     )
 
 
-def likely_cause(facts: Sequence[dict[str, Any]]) -> str:
-    """The cause that the facts of the ranks speak for, and what to write instead."""
+def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
+    """The cause that the facts of the ranks point to, and its fix."""
     for name, cause in _DIFFERENT.items():
         if len({json.dumps(each.get(name)) for each in facts}) > 1:
-            if name == "shard" or "files" in name:  # marks of files mean nothing to a reader
+            if name == "shard" or "files" in name:  # fingerprints of files mean nothing to a reader
                 return cause
             return f"{cause} ({'; '.join(differences([{name: each.get(name)} for each in facts]))})"
     return next((cause for name, cause in _PRESENT.items() if any(each.get(name) for each in facts)), _ELSE)
 
 
 def reads_data(message: str) -> bool:
-    """Whether an error of TensorFlow's comes from an iterator of a dataset, and was not explained yet."""
+    """Whether a TensorFlow error comes from a dataset iterator, and has not been explained yet."""
     return "IteratorGetNext" in message and "RankMismatchError" not in message and "cannot read batch" not in message
 
 
 def reason_of(message: str) -> str:
-    r"""The line that says what was wrong, out of TensorFlow's account of where.
+    r"""The cause in a TensorFlow error message, without its stack trace and node names.
 
     Example:
         >>> reason_of("Graph execution error:\n\nDetected at node x\n{{node x}} assertion failed: [a]\n\t [[IteratorGetNext]]")

@@ -1,4 +1,4 @@
-"""The batches of a grain dataset, read in part."""
+"""Partial reads of the batches of a grain dataset. Grain is optional and read by its private attributes, hence `Any`."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-# They choose batches, or their order, and do not look into them.
+# These select or reorder batches without looking into them.
 _ORDER = ("RepeatMapDataset", "SliceMapDataset", "ShuffleMapDataset", "WindowShuffleMapDataset", "_WithSeedMapDataset")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class GrainBatches:
-    """Batches whose rows are fetched one by one; see `OwnRows`."""
+    """Batches whose samples are fetched one by one; implements `PartialBatches`."""
 
     length: int
-    seeds: list[Any]  # of what shuffles them
-    places: Callable[[int], Sequence[int]]  # of the rows of a batch
-    fetch: Callable[[int], Any]  # returns the row at a place, with all that is done to it
-    join: Callable[[Sequence[Any]], Any]  # makes a batch of rows
-    read: Callable[[Any], Iterable[Any]]  # iterates over a `grain.MapDataset` as the user's would be
+    seeds: Sequence[int | None]  # of its shuffles
+    indices: Callable[[int], Sequence[int]]  # of the samples of a batch
+    fetch: Callable[[int], object]  # returns the transformed sample at an index
+    collate: Callable[[Sequence[object]], object]
+    read: Callable[[Any], Iterable[object]]  # iterates over a `grain.MapDataset` with the user's read options
 
     @property
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> dict[str, object]:
         """What must be equal on all ranks; see `explain_difference`."""
         return {"elements": self.length, "shuffle seeds": self.seeds}
 
@@ -33,37 +33,28 @@ class GrainBatches:
         return self.length
 
     def num_rows(self, index: int) -> int:
-        """How many rows a batch has."""
-        return len(self.places(index))
+        return len(self.indices(index))
 
-    def rows(self, index: int, start: int, stop: int) -> Any:
-        """Some rows of a batch."""
-        return self.join([self.fetch(place) for place in self.places(index)[start:stop]])
+    def rows(self, index: int, start: int, stop: int) -> object:
+        return self.collate([self.fetch(each) for each in self.indices(index)[start:stop]])
 
-    def each(self, function: Callable[[int], Any]) -> Iterable[Any]:
-        """What a function returns for the number of each batch, called in the threads or processes that the user asked for."""
-        return self.read(_grain().MapDataset.range(self.length).map(function))
+    def each(self, function: Callable[[int], object]) -> Iterable[object]:
+        """Maps a function over the batch indices, in the threads or processes that the user asked for."""
+        return self.read(sys.modules["grain"].MapDataset.range(self.length).map(function))
 
 
-def read_grain(given: Any) -> GrainBatches | None:
-    """Reads how a `grain.MapDataset` or `grain.DataLoader` makes its batches; None if that is not known, or it is neither.
+def read_grain(given: object) -> GrainBatches | None:
+    """Analyzes how a `grain.MapDataset` or `grain.DataLoader` batches; None for anything but these forms.
 
     ```
     MapDataset   source -> anything -> batch -> repeat, shuffle, slice
     DataLoader   sampler -> Map, RandomMap -> Batch
     ```
     """
-    grain = _grain()
+    grain = sys.modules.get("grain")  # if the user has not imported it, `given` is not from it
     if grain is not None and isinstance(given, grain.MapDataset):
         return _of_dataset(given)
-    if grain is not None and isinstance(given, grain.DataLoader):
-        return _of_loader(given)
-    return None
-
-
-def _grain() -> Any:
-    """The module, if what a user gave can be of it."""
-    return sys.modules.get("grain")
+    return _of_loader(given) if grain is not None and isinstance(given, grain.DataLoader) else None
 
 
 def _of_dataset(dataset: Any) -> GrainBatches | None:
@@ -71,68 +62,58 @@ def _of_dataset(dataset: Any) -> GrainBatches | None:
     while type(batches).__name__ in _ORDER:
         above.append(batches)
         (batches,) = batches.parents
-    if type(batches).__name__ != "BatchMapDataset" or batches._batch_fn is not _join():
+    if type(batches).__name__ != "BatchMapDataset" or batches._batch_fn is not _default_collate():
         return None
-    (rows,), size, length, count = batches.parents, batches._batch_size, len(batches), len(batches.parents[0])
-    order = _grain().MapDataset.range(length).map_with_index(lambda index, batch: index)
-    for each in reversed(above):
-        order = _again(each, order)
+    (samples,), size, length, count = batches.parents, batches._batch_size, len(batches), len(batches.parents[0])
+    order = sys.modules["grain"].MapDataset.range(length).map_with_index(lambda index, batch: index)
+    for each in map(copy.copy, reversed(above)):  # the same selection, of batch indices
+        each._parents, order = (order,), each
 
-    def places(index: int) -> range:
-        """An epoch's numbers follow those of the one before, by which it is shuffled anew."""
+    def indices(index: int) -> range:
+        """The indices of an epoch continue those of the one before, which is how grain reshuffles."""
         epoch, batch = divmod(order[index], length)
         return range(epoch * count + batch * size, epoch * count + min((batch + 1) * size, count))
 
-    return GrainBatches(len(dataset), _seeds(dataset), places, rows.__getitem__, batches._batch_fn, iter)
-
-
-def _join() -> Any:
-    """Grain's own way to make a batch; another may look at all rows, to pad them."""
-    return _grain().MapDataset.range(1).batch(1)._batch_fn
-
-
-def _again(dataset: Any, parent: Any) -> Any:
-    """The same choice of other elements."""
-    again = copy.copy(dataset)
-    again._parents = (parent,)
-    return again
-
-
-def _seeds(dataset: Any) -> list[int]:
-    """Those of its shuffles, the last first."""
     chain = [dataset]
     for each in chain:
         chain.extend(each.parents)
-    return [int(each._seed) for each in chain if "Shuffle" in type(each).__name__]
+    seeds = [int(each._seed) for each in chain if "Shuffle" in type(each).__name__]
+    return GrainBatches(len(dataset), seeds, indices, samples.__getitem__, batches._batch_fn, iter)
+
+
+def _default_collate() -> Callable[[Sequence[object]], object]:
+    """Grain's own batch function; a custom one may need all samples, to pad them."""
+    return sys.modules["grain"].MapDataset.range(1).batch(1)._batch_fn
 
 
 def _of_loader(loader: Any) -> GrainBatches | None:
-    grain, sampler, source = _grain(), loader._sampler, loader._data_source
+    transforms, sampler, source = sys.modules["grain"].transforms, loader._sampler, loader._data_source
     options, read_options = loader._multiprocessing_options, loader._read_options
     *maps, last = loader._operations or [None]
-    is_known = all(isinstance(each, grain.transforms.Map | grain.transforms.RandomMap) for each in maps)
-    if not isinstance(last, grain.transforms.Batch) or last.batch_fn or not is_known or not hasattr(sampler, "__len__"):
+    is_known = all(isinstance(each, transforms.Map | transforms.RandomMap) for each in maps)
+    if not isinstance(last, transforms.Batch) or last.batch_fn or not is_known or not hasattr(sampler, "__len__"):
         return None
-    if loader._shard_options.shard_count > 1:  # it reads a part of the data as it is
+    if loader._shard_options.shard_count > 1:  # already sharded
         return None
     workers, count = max(options.num_workers, 1), len(sampler)
+    map_class = transforms.Map
 
-    def places(index: int) -> range:
-        """Each worker makes batches of every so manieth row, and they take turns."""
+    def indices(index: int) -> range:
+        """Each of n workers batches every n-th sample, and they take turns."""
         turn, worker = divmod(index, workers)
         first = worker + workers * turn * last.batch_size
         return range(first, min(first + workers * last.batch_size, count), workers)
 
-    def fetch(place: int) -> Any:
-        about = sampler[place]
-        row = source[about.record_key]
+    def fetch(index: int) -> object:
+        metadata = sampler[index]
+        sample = source[metadata.record_key]
         for each in maps:
-            row = each.map(row) if isinstance(each, grain.transforms.Map) else each.random_map(row, about.rng)
-        return row
+            sample = each.map(sample) if isinstance(each, map_class) else each.random_map(sample, metadata.rng)
+        return sample
 
-    def read(batches: Any) -> Iterable[Any]:
+    def read(batches: Any) -> Iterable[object]:
         return iter(batches.to_iter_dataset(read_options).mp_prefetch(options))
 
-    round_up = math.floor if last.drop_remainder else math.ceil
-    length = sum(round_up(len(range(worker, count, workers)) / last.batch_size) for worker in range(workers))
-    return GrainBatches(length, [getattr(sampler, "_seed", None)], places, fetch, _join(), read)
+    rounded = math.floor if last.drop_remainder else math.ceil
+    length = sum(rounded(len(range(worker, count, workers)) / last.batch_size) for worker in range(workers))
+    return GrainBatches(length, [getattr(sampler, "_seed", None)], indices, fetch, _default_collate(), read)

@@ -1,114 +1,111 @@
-"""The rows of one rank, of batches that can be read in part."""
+"""Reads only this rank's shards of batches that support partial reads."""
 
 from __future__ import annotations
 
 import hashlib
 import math
-from typing import Any
+from typing import Protocol
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist.cluster.world import World
-from tfdist.data.batches import replica_rows
+from tfdist.data.batches import shard_bounds
+from tfdist.errors import UnsupportedError
 
 MARK, PARTIAL = "tfdist_mark", "tfdist_parts"
-_MORE_ROWS = 0.05
+"""The keys of an element: the batch's fingerprint, and the shards of this rank's replicas."""
+_EXTRA_READS = 0.05
+_CONTRACT = "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each rank reads its own shard."
+
+
+class PartialBatches(Protocol):
+    """Batches of which a slice can be read, as a user's `keras.utils.PyDataset` may offer."""
+
+    def num_rows(self, index: int) -> int: ...
+
+    def rows(self, index: int, start: int, stop: int) -> object: ...
 
 
 class OwnRows:
-    """Reads this rank's rows of each batch, and now and then one that all ranks read, to be compared.
+    """Reads this rank's shards of each batch, and now and then one sample that all ranks read and compare.
 
     ```
-    2 ranks, batches of 16 rows    batch 0       1     2     3
-    rank 0                         0, 0-7        0-7   0-7   0, 0-7
-    rank 1                         0, 8-15       8-15  8-15  0, 8-15
+    2 ranks, batches of 16    batch 0       1     2     3
+    rank 0                    0, 0-7        0-7   0-7   0, 0-7
+    rank 1                    0, 8-15       8-15  8-15  0, 8-15
     ```
 
-    It calls nothing of TensorFlow's runtime, so that it works in the worker processes of Keras and grain.
-
-    Args:
-        batches: What has `num_rows(index)` and `rows(index, start, stop)`, as a user's `keras.utils.PyDataset` may.
-        world: Who else does.
-        origin: What must be equal on all ranks besides, such as the seed of a shuffle.
+    It does not use TensorFlow's runtime, so that it works in the worker processes of Keras and grain. `origin` is whatever else
+    must be equal on all ranks, such as the seed of a shuffle.
     """
 
-    def __init__(self, batches: Any, world: World, origin: str = "") -> None:
+    def __init__(self, batches: PartialBatches, world: World, origin: str = "") -> None:
         self._batches, self._world, self._origin = batches, world, origin
-        self._repeats = False
+        self._is_deterministic = False
 
-    def __getitem__(self, index: int) -> dict[str, Any]:
-        """A batch's mark, equal on all ranks that read the same, and the parts of this rank's replicas."""
-        count = int(self._batches.num_rows(index))
-        parts = tuple(self.read(index, *replica_rows(count, part, self._world.num_replicas)) for part in self._world.parts)
-        row = self.read(index, 0, 1) if self._is_compared(index, count) else ()
-        shown = row if self._repeats else _labels(row)
-        return {MARK: np.array([_mark([index, count, self._origin], shown)]), PARTIAL: parts}
-
-    def _is_compared(self, index: int, count: int) -> bool:
-        """Whether all ranks read the first row: for so few batches that they read 5 % more at the most."""
-        return index % math.ceil(self._world.size / (_MORE_ROWS * max(count, 1))) == 0
+    def __getitem__(self, index: int) -> dict[str, object]:
+        world, count = self._world, int(self._batches.num_rows(index))
+        shards = tuple(self.read(index, *shard_bounds(count, replica, world.num_replicas)) for replica in world.parts)
+        # All ranks read the first sample of so few batches that they read at most 5 % more.
+        is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
+        sample = self.read(index, 0, 1) if is_compared else ()
+        compared = sample if self._is_deterministic else _labels(sample)
+        return {MARK: np.array([_fingerprint([index, count, self._origin], compared)]), PARTIAL: shards}
 
     def look(self) -> None:
-        """Reads some rows of the first batch twice: what does not change at random is compared whole."""
+        """Reads one sample twice: if it is not augmented at random, whole samples are compared from now on, not only labels."""
         second = self.read(0, 1, 2) if self._batches.num_rows(0) > 1 else None
         if second is None or not _is_same(second, self.read(0, 1, 2)):
             return
-        # In all marks, so that ranks whose files are in another order know it at the first step.
-        self._repeats, self._origin = True, f"{self._origin} {_mark([], second)}"
-        is_second = _is_same(second, tf.nest.map_structure(lambda part: part[1:], self.read(0, 0, 2)))
-        _check(is_second, "by rows(0, 1, 2) another row than the second one of rows(0, 0, 2)")
+        # Part of every fingerprint, so that ranks whose files are in another order find out at the first step.
+        self._is_deterministic, self._origin = True, f"{self._origin} {_fingerprint([], second)}"
+        if not _is_same(second, tf.nest.map_structure(lambda array: array[1:], self.read(0, 0, 2))):
+            raise UnsupportedError(f"{_CONTRACT} The sample differs from the second of rows(0, 0, 2).", index=0, start=1, stop=2)
 
-    def read(self, index: int, start: int, stop: int) -> Any:
-        """Some rows of a batch, in the form in which Keras takes them."""
-        if start == stop:  # what no rows look like, a user's function need not know
-            return tf.nest.map_structure(lambda part: part[:0], self.read(index, 0, 1))
-        rows = _as_keras_takes_it(self._batches.rows(index, start, stop))
-        found = len(tf.nest.flatten(rows)[0])
-        _check(found == stop - start, f"{found} rows of rows({index}, {start}, {stop}) from {type(self._batches).__name__}")
-        return rows
-
-
-def _check(is_right: bool, received: str) -> None:
-    if not is_right:
-        raise ValueError(
-            "`rows(index, start, stop)` must return the rows from `start` to `stop - 1` of a batch, since each rank trains on its "
-            f"own. Received: {received}."
-        )
+    def read(self, index: int, start: int, stop: int) -> object:
+        """A slice of a batch, in the structure that Keras takes."""
+        if start == stop:  # a user's function need not handle an empty slice
+            return tf.nest.map_structure(lambda array: array[:0], self.read(index, 0, 1))
+        samples = _as_keras_batch(self._batches.rows(index, start, stop))
+        returned = len(tf.nest.flatten(samples)[0])
+        if returned != stop - start:
+            dataset = type(self._batches).__name__
+            raise UnsupportedError(_CONTRACT, dataset=dataset, index=index, start=start, stop=stop, returned=returned)
+        return samples
 
 
-def _as_keras_takes_it(batch: Any) -> Any:
-    parts = _without_lists(batch)
-    if isinstance(parts, dict):
-        return parts
-    parts = parts if isinstance(parts, tuple) else (parts,)
+def _as_keras_batch(batch: object) -> object:
+    batch = _without_lists(batch)
+    if isinstance(batch, dict):
+        return batch
+    parts = batch if isinstance(batch, tuple) else (batch,)
     while parts[-1] is None:
         parts = parts[:-1]
     return parts
 
 
-def _without_lists(batch: Any) -> Any:
+def _without_lists(batch: object) -> object:
     """`tf.data` takes lists for tensors."""
     if isinstance(batch, dict):
         return {name: _without_lists(part) for name, part in batch.items()}
     return tuple(map(_without_lists, batch)) if isinstance(batch, list | tuple) else batch
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def _is_same(one: object, other: object) -> bool:
     return all(np.array_equal(*pair) for pair in zip(tf.nest.flatten(one), tf.nest.flatten(other), strict=True))
 
 
-def _labels(batch: Any) -> list[Any]:
-    """What is compared of a row; see `fingerprint_of`. The rest may be changed at random by each rank."""
-    single = [part for part in map(np.asarray, tf.nest.flatten(batch)) if part.size == 1]
-    exact = [part for part in single if part.dtype.kind in "biuOSU"]
-    if exact or not isinstance(batch, tuple) or len(batch) < 2:
+def _labels(sample: object) -> list[np.ndarray]:
+    """As "labels" of `fingerprint_of`, in NumPy."""
+    exact = [array for array in map(np.asarray, tf.nest.flatten(sample)) if array.size == 1 and array.dtype.kind in "biuOSU"]
+    if exact or not isinstance(sample, tuple) or len(sample) < 2:
         return exact
-    return [part for part in map(np.asarray, tf.nest.flatten(batch[1])) if part.size == 1]
+    return [array for array in map(np.asarray, tf.nest.flatten(sample[1])) if array.size == 1]
 
 
-def _mark(facts: list[Any], shown: Any) -> int:
+def _fingerprint(facts: list[object], arrays: object) -> int:
     digest = hashlib.blake2b(repr(facts).encode(), digest_size=8)
-    for part in map(np.asarray, tf.nest.flatten(shown)):
-        digest.update(repr(part.tolist()).encode() if part.dtype.hasobject else part.tobytes())
+    for array in map(np.asarray, tf.nest.flatten(arrays)):
+        digest.update(repr(array.tolist()).encode() if array.dtype.hasobject else array.tobytes())
     return int.from_bytes(digest.digest(), "little", signed=True)

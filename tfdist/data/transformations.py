@@ -1,7 +1,7 @@
-"""Datasets whose batch size can change, and random changes of rows."""
+"""Public dataset transformations: a batch size that can change, and reproducible augmentation."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import tensorflow as tf
 
@@ -9,23 +9,23 @@ from tfdist.arguments import check_number
 from tfdist.data.datasets.chain import sources
 from tfdist.state.host_variable import host_variable
 
-_ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
+_ONE_TO_ONE = ("MapDataset", "PrefetchDataset", "OptionsDataset")
 
 
 def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
-    """Batches rows by a size that `BatchSizeRamp` may change from epoch to epoch.
+    """Batches samples by a size that `BatchSizeRamp` may change from epoch to epoch.
 
     Shuffle before it; `map` and `prefetch` may follow. The last batch of an epoch may be smaller.
 
     Args:
-        dataset: Its elements are rows.
+        dataset: An unbatched dataset.
         batch_size: The first global batch size, 1 or more.
 
     Returns:
         The dataset of batches.
 
     Raises:
-        ValueError: If the batch size is no whole number of 1 or more.
+        ValueError: If the batch size is not an integer of 1 or more.
 
     Example:
         >>> batches = rampable(tf.data.Dataset.range(8), 2)
@@ -35,29 +35,29 @@ def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
         >>> [len(batch) for batch in batches]
         [5, 3]
     """
-    check_number("batch_size", batch_size, lambda n: isinstance(n, int) and n >= 1, "a whole number of rows, 1 or more")
+    check_number("batch_size", batch_size, lambda n: isinstance(n, int) and n >= 1, "an integer, 1 or more")
     ramp = Ramp(host_variable(batch_size, tf.int64), batch_size, int(dataset.cardinality()))
     batches = ramp.batch(dataset)
     batches.tfdist_ramp = ramp
     return batches
 
 
-def augment(function: Callable[..., Any], seed: int) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
-    """Changes each row at random, in the same way on any number of ranks.
+def augment(function: Callable[..., object], seed: int) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
+    """Augments each sample at random, with the same result on any number of ranks.
 
     ```
-    draw of a row = f(seed, epoch, number of the row)
+    seed of a sample = f(seed, epoch, index of the sample)
     ```
 
-    Functions that draw from a generator with a state, as `tf.random.uniform` and Keras's layers do, draw in the order in which they
-    are called: there all ranks must call them for all rows. These are called for a rank's own rows.
+    Stateful random ops, such as `tf.random.uniform` and Keras's layers, draw in the order of their calls, so every rank must apply
+    them to all samples. This function is applied to a rank's own samples only.
 
     Args:
-        function: Takes a row, as `map` hands it over, and `seed=`, two whole numbers for TensorFlow's stateless functions.
-        seed: Another one gives other changes.
+        function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's stateless random ops.
+        seed: A different one gives different augmentations.
 
     Returns:
-        What to give to `dataset.apply`, before `batch`.
+        The argument for `dataset.apply`, before `batch`.
 
     Example:
         >>> def flip(image, label, seed):
@@ -69,8 +69,8 @@ def augment(function: Callable[..., Any], seed: int) -> Callable[[tf.data.Datase
     def apply(dataset: tf.data.Dataset) -> tf.data.Dataset:
         is_tuple = type(dataset.element_spec) is tuple
 
-        def call(row: Any, draw: Any) -> Any:
-            return function(*(row if is_tuple else (row,)), seed=tf.stack([draw, seed]))
+        def call(sample: tuple[object, ...], draw: tf.Tensor) -> object:
+            return function(*(sample if is_tuple else (sample,)), seed=tf.stack([draw, seed]))
 
         draws = tf.data.Dataset.random(seed, rerandomize_each_iteration=True)
         return tf.data.Dataset.zip((dataset, draws)).map(call, tf.data.AUTOTUNE)
@@ -81,14 +81,14 @@ def augment(function: Callable[..., Any], seed: int) -> Callable[[tf.data.Datase
 class Ramp(NamedTuple):
     """The batch size of a rampable dataset."""
 
-    size: Any  # the variable
-    first: int  # the first size
-    rows: int  # those of an epoch; below 0 if that is not known
+    size: tf.Variable
+    first: int  # the initial size
+    num_samples: int  # of an epoch; negative if unknown
 
-    def batch(self, rows: tf.data.Dataset) -> tf.data.Dataset:
-        """Batches of the size that the variable has when each begins."""
-        return rows.group_by_window(
-            key_func=lambda *row: tf.zeros([], tf.int64),
+    def batch(self, samples: tf.data.Dataset) -> tf.data.Dataset:
+        """Batches by the size that the variable has when each batch starts."""
+        return samples.group_by_window(
+            key_func=lambda *sample: tf.zeros([], tf.int64),
             reduce_func=lambda key, window: window.batch(self.size),
             window_size_func=lambda key: self.size.read_value(),
         )
@@ -96,14 +96,14 @@ class Ramp(NamedTuple):
     @property
     def steps(self) -> int | None:
         """The batches of an epoch."""
-        return -(-self.rows // int(self.size.numpy())) if self.rows >= 0 else None
+        return -(-self.num_samples // int(self.size.numpy())) if self.num_samples >= 0 else None
 
 
-def steps_of(dataset: Any) -> int | None:
-    """The batches in an epoch of a rampable dataset, where they can be counted, else None."""
+def steps_of(dataset: tf.data.Dataset) -> int | None:
+    """The batches in an epoch of a rampable dataset; None if they cannot be counted."""
     for inner in sources(dataset):
         if hasattr(inner, "tfdist_ramp"):
             return inner.tfdist_ramp.steps
         if not any(name in type(inner).__name__ for name in _ONE_TO_ONE):
-            return None
+            break
     return None

@@ -1,4 +1,4 @@
-"""This rank's part of each global batch."""
+"""The batch source for a dataset of global batches."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ import dataclasses
 import functools
 import json
 import zlib
-from typing import Any, Literal
+from typing import Literal
 
 import tensorflow as tf
 
 from tfdist.cluster.world import World
+from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding, take_shard
 from tfdist.data.datasets.chain import facts_of, has_state, read_chain, without_read_ahead
-from tfdist.data.datasets.fast_map import map_plainly
+from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.iteration_count import first_unshuffled
-from tfdist.data.datasets.iterator import Elements
 from tfdist.data.datasets.rebuild import Batching
-from tfdist.data.datasets.sharded_map import SharedDataset
-from tfdist.data.fingerprint import has_labels, Sight
-from tfdist.data.sharding_plan import BATCHES, explain_sharing, Link, plan_sharing, Share
+from tfdist.data.datasets.sharded_map import ShardedMap
+from tfdist.data.fingerprint import Coverage, has_labels
+from tfdist.data.sharding_plan import BATCHES, explain_plan, Node, plan_sharding, ShardingPlan
+from tfdist.errors import ArgumentTypeError
 
 InputCheck = Literal["auto", "every", "first", "off"]
 """What ranks compare of the data that they read; see `HierarchicalStrategy`."""
@@ -29,31 +30,25 @@ _READ_AHEAD_STEPS = 2
 
 
 @dataclasses.dataclass(eq=False)
-class GlobalInput:
-    """What the replicas of a rank read of a dataset.
+class GlobalInput(BatchSource):
+    """This rank's shards of each global batch; a shard is empty where a batch has fewer samples than there are replicas.
 
-    Each rank reads the rows of the whole dataset and keeps its own, so all must read the same rows in the same order, and all see
-    each batch and its end. What is costly, to decode and change the rows, each rank does for its own only, as far as it can:
-    see `plan_sharing`.
+    Every rank iterates over the whole dataset, so all must read the same samples in the same order, and all see each batch and the
+    end. The costly part, decoding and augmentation, is done for the rank's own samples where `plan_sharding` allows it.
 
     ```
-    2 ranks with 2 replicas each, a batch of 8 rows
+    2 ranks with 2 replicas each, a batch of 8 samples
     rank 0   0-1  2-3
     rank 1             4-5  6-7
     ```
     """
 
-    whole: tf.data.Dataset
-    """The user's, in global batches."""
+    whole: tf.data.Dataset = dataclasses.field()  # required, unlike in the base class
     world: World
-    reads_ahead: bool = True
-    """Whether more may be read than is asked for. Of a generator that is lost with the iterator, and ranks differ in how much."""
-    shares: bool = True
-    """Whether each rank maps its own rows only."""
+    reads_ahead: bool = True  # what is prefetched from a generator is lost with the iterator, and ranks differ in how much
+    shards_maps: bool = True  # whether each rank maps only its own samples
     check: InputCheck = "auto"
-    """What the marks depend on."""
-    is_whole: bool = False
-    """Whether batches are not divided here, but in the step, since the ranks may change."""
+    is_whole: bool = False  # whether the step shards the batches instead, since the ranks may change
 
     def __post_init__(self) -> None:
         if not self.reads_ahead:
@@ -61,104 +56,91 @@ class GlobalInput:
 
     @property
     def elements(self) -> Elements:
-        """What `dataset` has for each step."""
         if self.is_whole:
             return "whole batches"
-        return "marked parts" if self.world.size > 1 else "parts"
+        return "fingerprinted shards" if self.world.size > 1 else "shards"
 
     def skip(self, steps: int) -> GlobalInput:
-        """The same without its first steps."""
         return dataclasses.replace(self, whole=self.whole.skip(steps))
 
     @property
-    def num_batches(self) -> Any:
-        """How many there are, as `tf.data` says it."""
+    def num_batches(self) -> tf.Tensor:
         return self.whole.cardinality()
 
     @functools.cached_property
-    def sharing(self) -> Share:
-        """What is done for all rows, and what for this rank's own."""
-        return plan_sharing(read_chain(self.whole)) if self.shares else Share(Link("as written", dataset=self.whole), "all rows")
+    def plan(self) -> ShardingPlan:
+        """What is applied to all samples, and what to this rank's own."""
+        if self.shards_maps:
+            return plan_sharding(read_chain(self.whole))
+        return ShardingPlan(Node("as written", dataset=self.whole), "global")
 
     @property
     def padding(self) -> Padding:
-        """How batches are padded to the longest row, where each rank has padded its own."""
-        if self.elements != "marked parts":
+        if self.elements != "fingerprinted shards":
             return ()
-        shared = [share.link for share in self.sharing.walk() if share.link.kind in BATCHES and share.place == "own rows"]
-        return next((Batching(link).padding for link in shared if Batching(link).padding), ())
+        local = [Batching(each.node) for each in self.plan.walk() if each.node.kind in BATCHES and each.scope == "local"]
+        return next((batching.padding for batching in local if batching.padding), ())
 
     @functools.cached_property
     def dataset(self) -> tf.data.Dataset:
-        """The parts of this rank's replicas, one element for each batch.
-
-        Tuples of one part for each replica, or the part itself if there is one; without rows where a batch has fewer than there are
-        replicas.
-        """
         if self.is_whole:
             return in_order(self.whole)
         if self.world.num_replicas == 1:
             return self.whole
         if self.world.size == 1:
-            parts, count = self.world.parts, self.world.num_replicas
-            return map_plainly(self.whole, lambda batch: tuple(take_shard(batch, p, count) for p in parts), "parts", self.world)
-        marked = SharedDataset(self.world, self.check, self._looks_at).read(self._origin, self.sharing)
-        marked = in_order(marked.with_options(self.whole.options()))
-        return marked.prefetch(_READ_AHEAD_STEPS) if self.reads_ahead else marked
+            local, count = self.world.parts, self.world.num_replicas
+            return fast_map(self.whole, lambda batch: tuple(take_shard(batch, each, count) for each in local), "shards", self.world)
+        sharded = ShardedMap(self.world, self.check, self._coverage).build(self._origin, self.plan)
+        sharded = in_order(sharded.with_options(self.whole.options()))
+        return sharded.prefetch(_READ_AHEAD_STEPS) if self.reads_ahead else sharded
 
     @property
-    def _looks_at(self) -> Sight:
-        """Functions with a state may give other rows on each rank, each of which keeps its own: then only labels are compared."""
+    def _coverage(self) -> Coverage:
+        """Stateful functions may augment differently on each rank, which is harmless: then only labels are compared."""
         if self.check == "every":
             return "all"
-        return "labels" if any(has_state(share.link.dataset) for share in self.sharing.read_by_all()) else "start"
+        return "labels" if any(has_state(node.dataset) for node in self.plan.global_nodes()) else "start"
 
     @property
     def may_differ(self) -> bool:
-        """Whether Python code may give other rows on each rank, of which nothing is compared."""
-        is_seen = self.check == "off" or self._looks_at != "labels" or has_labels(self.whole.element_spec)
-        return not is_seen and bool(facts_of(self.whole)["Python"])
+        """Whether Python code may yield different samples on each rank, with nothing of them being compared."""
+        is_covered = self.check == "off" or self._coverage != "labels" or has_labels(self.whole.element_spec)
+        return not is_covered and bool(facts_of(self.whole)["Python"])
 
     @property
     def _origin(self) -> int:
-        """What marks begin with: where they depend on labels only, also on what the dataset was made of."""
-        if self._looks_at != "labels":
+        """The initial fingerprint. Where only labels are compared, it covers the facts of the dataset."""
+        if self._coverage != "labels":
             return 0
-        facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}  # it may make no difference
+        facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}  # which may make no difference
         return zlib.crc32(json.dumps(facts).encode())
 
-    def batch_like(self, *, may_read: bool) -> Any:
-        """What a replica's batch looks like: things with a shape, in which the rows may be unknown, and a dtype.
-
-        Where the dataset does not know the shapes, a batch is read if that may be.
-        """
-        parts = self.dataset.element_spec[1] if self.elements == "marked parts" else self.dataset.element_spec
-        spec = parts[0] if self.world.num_local > 1 and not self.is_whole else parts
-        if not may_read or all(_is_known(each) for each in tf.nest.flatten(spec)):
+    def batch_like(self, *, may_read: bool) -> object:
+        shards = self.dataset.element_spec[1] if self.elements == "fingerprinted shards" else self.dataset.element_spec
+        spec = shards[0] if self.world.num_local > 1 and not self.is_whole else shards
+        dense = [each.shape for each in tf.nest.flatten(spec) if isinstance(each, tf.TensorSpec)]
+        if not may_read or all(shape.rank is not None and shape[1:].is_fully_defined() for shape in dense):
             return tf.nest.map_structure(lambda each: each if hasattr(each, "shape") else None, spec)
         return first_unshuffled(without_read_ahead(self.whole))
 
 
 def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
-    """What each rank does of a dataset, by its options' policy; see `explain_sharing`."""
+    """Describes how a dataset is sharded under its `AutoShardPolicy`; see `explain_plan`."""
     if not isinstance(dataset, tf.data.Dataset):
-        raise TypeError(
-            "`explain_input` explains a tf.data.Dataset, before it is distributed. Of arrays, each rank takes its rows of each "
-            f"batch; a PyDataset is read in part if it offers `rows` and `num_rows`. Received: {type(dataset).__name__}."
+        raise ArgumentTypeError(
+            "`explain_input` takes a tf.data.Dataset that is not distributed yet. Of arrays, each rank takes its shard of each "
+            "batch; a PyDataset is read in part if it offers `rows` and `num_rows`.",
+            dataset=type(dataset).__name__,
         )
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy in (_POLICY.FILE, _POLICY.OFF):
         return f"By the policy {policy.name}, each rank reads data of its own, and does all that is written for it."
-    return explain_sharing(GlobalInput(dataset, world, shares=policy != _POLICY.DATA).sharing, world.size)
+    return explain_plan(GlobalInput(dataset, world, shards_maps=policy != _POLICY.DATA).plan, world.size)
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """The same dataset, which is read in order though its options say that it need not be."""
+    """Overrides `deterministic=False` in a dataset's options."""
     options = tf.data.Options()
     if dataset.options().deterministic is False:
         options.deterministic = True
     return dataset.with_options(options)
-
-
-def _is_known(spec: Any) -> bool:
-    return not isinstance(spec, tf.TensorSpec) or (spec.shape.rank is not None and spec.shape[1:].is_fully_defined())

@@ -1,116 +1,108 @@
-"""Iterators that feed the replicas of one process."""
+"""The distributed iterator of one rank, and its prefetching to GPUs."""
 
 from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
-from tfdist.data.batches import empty_like, pad_to_longest, Padding
-from tfdist.data.datasets.chain import any_rows
+from tfdist.data.batch_source import Elements
+from tfdist.data.batches import any_rows, empty_like, pad_to_longest, Padding
 
-Elements = Literal["parts", "marked parts", "own batches", "whole batches"]
-"""What a dataset yields for each step: what the replicas take; the same with a mark of what was read (see `GlobalInput`);
-an element for each replica (see `PerRankInput`); or the batch itself, which the step divides."""
-_STAY_ON_HOST = (tf.string, tf.variant, tf.int32)
-"""What TensorFlow keeps in the host's memory also for a GPU."""
+_STAY_ON_HOST = (tf.string, tf.variant, tf.int32)  # TensorFlow keeps these in host memory even for a GPU
 
 
 class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIteratorInterface):
-    """Yields, for each step, the parts of this process's replicas, from what the iterator of a `RankDataset`'s dataset yields."""
+    """Yields the shards of this rank's replicas for each step, from an iterator over the dataset of a `BatchSource`."""
 
-    def __init__(self, iterator: Any, strategy: Any, elements: Elements, padding: Padding = ()) -> None:
+    def __init__(self, iterator: tf.data.Iterator, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> None:
         self._iterator, self._strategy, self._elements, self._padding = iterator, strategy, elements, padding
         self._ahead: ReadAhead | None = None
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> RankIterator:
         return self
 
     def read_ahead(self) -> None:
-        """Copies a batch to GPUs while the step before runs, from now on; then batches must be taken by `next` alone."""
+        """From now on, copies each batch to the GPUs during the step before; batches must then be taken by `next` only."""
         devices = self._strategy.extended.worker_devices
-        if are_gpus(devices) and self._elements in ("parts", "marked parts") and not self._padding and self._ahead is None:
-            self._ahead = ReadAhead(self._iterator.get_next, devices, is_marked=self._elements == "marked parts")
+        if are_gpus(devices) and self._elements in ("shards", "fingerprinted shards") and not self._padding and self._ahead is None:
+            self._ahead = ReadAhead(self._iterator.get_next, devices, has_fingerprint=self._elements == "fingerprinted shards")
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         try:
             return self.get_next()
         except tf.errors.OutOfRangeError:
             raise StopIteration from None
 
-    def get_next(self) -> Any:
-        """Returns the parts of the next batch.
+    def get_next(self) -> object:
+        """The shards of the next batch. Only with per-rank data must ranks communicate to find out whether there is one."""
+        if self._elements != "replica batches":
+            return self._distribute(self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next))
+        any_rank_has_data, batches = self._next_per_rank()
+        # When all ranks have ended, the exhausted iterator raises the error.
+        return self._distribute(tf.cond(any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches]))
 
-        All ranks read the same batches, so nobody need be asked whether there is one; but of data that each rank has for itself.
-        """
-        if self._elements != "own batches":
-            return self._parts(self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next))
-        anyone, parts = self._own()
-        # At the end of all, an iterator that has ended says so.
-        return self._parts(tf.cond(anyone, lambda: parts, lambda: [self._iterator.get_next() for _ in parts]))
-
-    def get_next_as_optional(self) -> Any:
-        """Returns the parts of the next batch, or an empty optional at the end."""
+    def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
+        """The shards of the next batch, or an empty optional at the end."""
         if tf.executing_eagerly():
             return _Optional(next(self, None))
-        if self._elements == "own batches":
-            anyone, parts = self._own()
-            return self._optional(anyone, lambda: parts)
+        if self._elements == "replica batches":
+            any_rank_has_data, batches = self._next_per_rank()
+            return self._optional(any_rank_has_data, lambda: batches)
         element = self._strategy.extended.group.timed_read(self._iterator.get_next_as_optional)
         is_one = len(self._strategy.extended.worker_devices) == 1
-        is_ready = self._elements == "whole batches" or (self._elements == "parts" and is_one)
+        is_ready = self._elements == "whole batches" or (self._elements == "shards" and is_one)
         return element if is_ready else self._optional(element.has_value(), element.get_value)
 
-    def position(self) -> Any:
-        """Where it is, with what a shuffle holds; datasets that call Python cannot tell."""
-        coming = self._ahead and self._ahead.coming
-        return tf.raw_ops.SerializeIterator(resource_handle=self._iterator._iterator_resource, external_state_policy=1), coming
+    def position(self) -> tuple[tf.Tensor, Future[object] | None]:
+        """The iterator's state, including shuffle buffers. Datasets that call Python cannot be serialized."""
+        pending = self._ahead.settle() if self._ahead else None
+        return tf.raw_ops.SerializeIterator(resource_handle=self._iterator._iterator_resource, external_state_policy=1), pending
 
-    def go_back(self, position: Any) -> None:
-        """Moves it to a place that `position` returned."""
-        place, coming = position
+    def go_back(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
+        """Restores a state that `position` returned."""
+        state, pending = position
         if self._ahead:
-            self._ahead.go_back(coming)
-        tf.raw_ops.DeserializeIterator(resource_handle=self._iterator._iterator_resource, serialized=place)
+            self._ahead.settle()
+            self._ahead.pending = pending
+        tf.raw_ops.DeserializeIterator(resource_handle=self._iterator._iterator_resource, serialized=state)
 
     @property
-    def element_spec(self) -> Any:
+    def element_spec(self) -> object:
         return distributed_spec(self._iterator.element_spec, self._strategy, self._elements)
 
-    def _optional(self, has_value: Any, element: Any) -> Any:
+    def _optional(self, has_value: tf.Tensor, element: Callable[[], object]) -> tf.experimental.Optional:
         return tf.cond(
             has_value,
-            lambda: tf.experimental.Optional.from_value(self._parts(element())),
+            lambda: tf.experimental.Optional.from_value(self._distribute(element())),
             lambda: tf.experimental.Optional.empty(self.element_spec),
         )
 
-    def _own(self) -> tuple[Any, list[Any]]:
-        """Whether any rank has more, and an element for each replica; without rows where this rank has none left."""
+    def _next_per_rank(self) -> tuple[tf.Tensor, list[object]]:
+        """Whether any rank has data left, and a batch for each local replica: an empty one where this rank has none."""
         group, replicas = self._strategy.extended.group, self._strategy.extended.worker_devices
         found = group.timed_read(lambda: [self._iterator.get_next_as_optional() for _ in replicas])
-        anyone = group.barrier(lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)) > 0
-        nothing = functools.partial(tf.nest.map_structure, empty_like, self._iterator.element_spec)
-        return anyone, [tf.cond(each.has_value(), each.get_value, nothing) for each in found]
+        any_rank_has_data = group.barrier(lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)) > 0
+        empty = functools.partial(tf.nest.map_structure, empty_like, self._iterator.element_spec)
+        return any_rank_has_data, [tf.cond(each.has_value(), each.get_value, empty) for each in found]
 
-    def _parts(self, element: Any) -> Any:
-        if self._elements == "marked parts":
-            mark, element = element
-            self._strategy.extended.group.record_fingerprint(mark)
+    def _distribute(self, element: Any) -> object:
+        if self._elements == "fingerprinted shards":
+            fingerprint, element = element
+            self._strategy.extended.group.record_fingerprint(fingerprint)
         if self._elements == "whole batches":
             return element
         is_one = len(self._strategy.extended.worker_devices) == 1
+        shards = (element,) if is_one and self._elements != "replica batches" else tuple(element)
         if self._padding:
-            parts = pad_to_longest((element,) if is_one else element, self._padding, self._strategy.extended.group.all_reduce_max)
-            element = parts[0] if is_one else parts
-        if not is_one:
-            return distribute_utils.regroup(tuple(element))
-        return element[0] if self._elements == "own batches" else element
+            shards = pad_to_longest(shards, self._padding, self._strategy.extended.group.all_reduce_max)
+        return shards[0] if is_one else distribute_utils.regroup(shards)
 
     @property
     def _type_spec(self) -> RankIteratorSpec:
@@ -118,115 +110,101 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
 
 class _Optional:
-    """What Keras 3 asks of an optional in each step; one of TensorFlow's takes 5 ms there to be filled and emptied, on 2 cores."""
+    """What Keras 3 uses of an optional in each step. Filling and emptying TensorFlow's takes 5 ms eagerly, on 2 cores."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: object) -> None:
         self._value = value
 
     def has_value(self) -> bool:
         return self._value is not None
 
-    def get_value(self) -> Any:
+    def get_value(self) -> object:
         return self._value
 
 
 class RankIteratorSpec(tf.TypeSpec):
-    """Lets a `tf.function` take a `RankIterator`.
+    """Lets a `tf.function` take a `RankIterator`."""
 
-    A type's description is made of plain values, so the strategy is in it by number.
-    """
+    # A type spec must consist of plain values, so it refers to its strategy by id.
+    _strategies: ClassVar[weakref.WeakValueDictionary[int, tf.distribute.Strategy]] = weakref.WeakValueDictionary()
 
-    _strategies: ClassVar[weakref.WeakValueDictionary[int, Any]] = weakref.WeakValueDictionary()
-
-    def __init__(self, iterator_spec: Any, strategy_id: int, elements: Elements, padding: Padding) -> None:
-        self._iterator_spec, self._strategy_id = iterator_spec, strategy_id
-        self._elements, self._padding = elements, padding
+    def __init__(self, inner: tf.TypeSpec, strategy_id: int, elements: Elements, padding: Padding) -> None:
+        self._inner, self._strategy_id, self._elements, self._padding = inner, strategy_id, elements, padding
 
     @classmethod
-    def of(cls, iterator_spec: Any, strategy: Any, elements: Elements, padding: Padding) -> RankIteratorSpec:
+    def of(cls, inner: tf.TypeSpec, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> RankIteratorSpec:
         cls._strategies[id(strategy)] = strategy
-        return cls(iterator_spec, id(strategy), elements, padding)
+        return cls(inner, id(strategy), elements, padding)
 
     @property
     def value_type(self) -> type[RankIterator]:
         return RankIterator
 
     @property
-    def _component_specs(self) -> Any:
-        return self._iterator_spec
+    def _component_specs(self) -> tf.TypeSpec:
+        return self._inner
 
-    def _serialize(self) -> Any:
-        return self._iterator_spec, self._strategy_id, self._elements, self._padding
+    def _serialize(self) -> tuple[object, ...]:
+        return self._inner, self._strategy_id, self._elements, self._padding
 
-    def _to_components(self, value: RankIterator) -> Any:
+    def _to_components(self, value: RankIterator) -> tf.data.Iterator:
         return value._iterator
 
-    def _from_components(self, components: Any) -> RankIterator:
+    def _from_components(self, components: tf.data.Iterator) -> RankIterator:
         return RankIterator(components, self._strategies[self._strategy_id], self._elements, self._padding)
 
 
-def distributed_spec(spec: Any, strategy: Any, elements: Elements) -> Any:
-    """What a `RankIterator` yields, by what its dataset yields."""
+def distributed_spec(spec: Any, strategy: tf.distribute.Strategy, elements: Elements) -> object:
+    """The element spec of a `RankIterator`, from that of its source's dataset."""
     num_local = len(strategy.extended.worker_devices)
-    if elements == "own batches":
+    if elements == "replica batches":
         spec = tf.nest.map_structure(any_rows, spec)
         spec = (spec,) * num_local if num_local > 1 else spec
-    spec = spec[1] if elements == "marked parts" else spec
+    spec = spec[1] if elements == "fingerprinted shards" else spec
     if num_local == 1 or elements == "whole batches":
         return spec
-    part = tf.nest.map_structure(lambda first, *rest: first.most_specific_common_supertype(rest), *spec)
-    return input_lib._create_distributed_tensor_spec(strategy, part)
+    shard = tf.nest.map_structure(lambda first, *rest: first.most_specific_common_supertype(rest), *spec)
+    return input_lib._create_distributed_tensor_spec(strategy, shard)
 
 
 class ReadAhead:
-    """Reads the batch after the one that it returns, and copies it to the GPUs that will need it.
+    """Prefetches one batch to the GPUs. TensorFlow's own prefetching to devices runs threads that can outlive their iterator.
 
     ```
     thread   read 1, copy 1 | read 2, copy 2 | read 3, copy 3
     step                    | 1              | 2
     ```
 
-    TensorFlow's own way to do so runs threads that can outlive their iterator. For several devices, a batch is a tuple of their
-    parts. If it is marked, `read` returns a mark before it, which stays on the host.
+    For several devices, `read` returns a tuple of their shards. A fingerprint before it stays on the host.
     """
 
-    def __init__(self, read: Callable[[], Any], devices: Sequence[str], *, is_marked: bool = False) -> None:
-        self._read, self._devices, self._is_marked = read, devices, is_marked
+    def __init__(self, read: Callable[[], Any], devices: Sequence[str], *, has_fingerprint: bool) -> None:
+        self._read, self._devices, self._has_fingerprint = read, devices, has_fingerprint
         self._thread = ThreadPoolExecutor(1, "tfdist-read-ahead")
-        self._coming: Future[Any] | None = None
+        self.pending: Future[object] | None = None
 
-    def __call__(self) -> Any:
-        coming = self._coming or self._thread.submit(self._batch)
-        self._coming = None
-        batch = coming.result()
-        self._coming = self._thread.submit(self._batch)
+    def __call__(self) -> object:
+        pending, self.pending = self.pending or self._thread.submit(self._batch), None
+        batch = pending.result()
+        self.pending = self._thread.submit(self._batch)
         return batch
 
-    @property
-    def coming(self) -> Future[Any] | None:
-        """The batch that was read and not yet returned."""
-        wait([self._coming] if self._coming else [])
-        return self._coming
+    def settle(self) -> Future[object] | None:
+        """Waits until the thread is idle; returns the batch that it has read and that was not taken yet."""
+        wait([self.pending] if self.pending else [])
+        return self.pending
 
-    def go_back(self, coming: Future[Any] | None) -> None:
-        """Returns a batch next that was `coming`; then the data is not being read."""
-        wait([self._coming] if self._coming else [])
-        self._coming = coming
-
-    def _batch(self) -> Any:
-        mark, batch = self._read() if self._is_marked else (None, self._read())
-        copied = _copied(batch, self._devices[0]) if len(self._devices) == 1 else tuple(map(_copied, batch, self._devices))
-        return (mark, copied) if self._is_marked else copied
+    def _batch(self) -> object:
+        fingerprint, batch = self._read() if self._has_fingerprint else (None, self._read())
+        copied = _copy_to(batch, self._devices[0]) if len(self._devices) == 1 else tuple(map(_copy_to, batch, self._devices))
+        return (fingerprint, copied) if self._has_fingerprint else copied
 
 
 def are_gpus(devices: Sequence[str]) -> bool:
-    """Whether there is anything to copy to."""
+    """Whether all devices are GPUs; otherwise there is nothing to copy."""
     return all("GPU" in device for device in devices)
 
 
-def _copied(part: Any, device: str) -> Any:
-    def copy(tensor: Any) -> Any:
-        return tensor if tensor.dtype in _STAY_ON_HOST else tf.identity(tensor)
-
+def _copy_to(shard: object, device: str) -> object:
     with tf.device(device):
-        return tf.nest.map_structure(copy, part, expand_composites=True)
+        return tf.nest.map_structure(lambda t: t if t.dtype in _STAY_ON_HOST else tf.identity(t), shard, expand_composites=True)

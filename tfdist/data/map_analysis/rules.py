@@ -1,77 +1,71 @@
-"""What a tensor can be to the rows of a batch, and rules for ops: what their results are, or None where that is not known."""
+"""Propagation rules: from the `Kind` of an op's inputs to that of its results, or None where that is unknown."""
 
 import enum
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 
 class Kind(enum.Enum):
-    """What a tensor is to the rows of a batch. The lengths of all axes but that of the rows are the same for each part of it."""
+    """How a tensor relates to the samples of a batch. All axes but the batch axis have the same length in every shard."""
 
-    CONSTANT = "the same for every part of the batch"
-    ROWS = "axis 0 is that of the rows, and each row depends on the same row of the batch alone"
-    COUNT = "the number of rows, a scalar"
-    SHAPE = "a vector: the number of rows, then constants"
-    ALL = "whether something is true of every row"
+    CONSTANT = "the same for every shard of the batch"
+    SAMPLES = "axis 0 is the batch axis, and each entry depends only on the same sample of the batch"
+    COUNT = "the batch size, a scalar"
+    SHAPE = "a vector: the batch size, then constants"
+    ALL = "whether something is true of every sample"
 
 
-CONSTANT, ROWS, COUNT, SHAPE, ALL = Kind
-Rule = Callable[[Any, list[Kind]], Kind | None]
-
-# What rules ask of an op --------------------------------------------------------------------------------------------------------
+CONSTANT, SAMPLES, COUNT, SHAPE, ALL = Kind
+Rule = Callable[[tf.Operation, list[Kind]], Kind | None]
 
 
 def only_first(kinds: list[Kind]) -> bool:
-    """Whether the first input has the rows, and the others are constants."""
-    return kinds[0] is ROWS and set(kinds[1:]) <= {CONSTANT}
+    """Whether the first input holds the samples, and the others are constants."""
+    return kinds[0] is SAMPLES and set(kinds[1:]) <= {CONSTANT}
 
 
-def is_known(op: Any, place: int, condition: Callable[[Any], Any]) -> bool:
-    """Whether the value of an input is known without a run, and meets a condition."""
-    value = tf.get_static_value(op.inputs[place])
+def is_known(op: tf.Operation, index: int, condition: Callable[[np.ndarray], object]) -> bool:
+    """Whether the value of an input is static, and meets a condition."""
+    value = tf.get_static_value(op.inputs[index])
     return value is not None and bool(condition(value))
 
 
-def leave_rows(axes: Any, tensor: Any, *, new: bool = False) -> bool:
-    """Whether each of these axes is one of a tensor, and none is that of the rows; `new`: it has one axis more then."""
+def skip_batch_axis(axes: int | list[int] | np.ndarray | None, tensor: tf.Tensor, *, new: bool = False) -> bool:
+    """Whether all these axes are valid for a tensor, and none is the batch axis; `new`: after an axis is inserted."""
     if axes is None or tensor.shape.rank is None:
         return axes is not None and all(axis > 0 for axis in np.ravel(axes))
     rank = tensor.shape.rank + new
     return all(0 < axis < rank or 0 < axis + rank < rank for axis in np.ravel(axes))
 
 
-def _broadcasts_rows(op: Any, kinds: list[Kind]) -> bool:
-    """Whether each row meets the same row of other inputs, and constants that are the same for each row."""
-    if not set(kinds) <= {ROWS, CONSTANT}:
+def _broadcasts_samples(op: tf.Operation, kinds: list[Kind]) -> bool:
+    """Whether each sample is combined only with the same sample of other inputs, and with constants common to all samples."""
+    if not set(kinds) <= {SAMPLES, CONSTANT}:
         return False
-    ranks = [tensor.shape.rank for tensor, kind in zip(op.inputs, kinds, strict=True) if kind is ROWS]
+    ranks = [tensor.shape.rank for tensor, kind in zip(op.inputs, kinds, strict=True) if kind is SAMPLES]
     constants = [tensor.shape for tensor, kind in zip(op.inputs, kinds, strict=True) if kind is CONSTANT]
     aligned = len(ranks) == 1 or (None not in ranks and len(set(ranks)) == 1)
-    return aligned and all(_same_for_rows(shape, ranks[0]) for shape in constants)
+    return aligned and all(_is_common(shape, ranks[0]) for shape in constants)
 
 
-def _same_for_rows(shape: tf.TensorShape, rank: int | None) -> bool:
-    """Whether a constant of this shape, broadcast to tensors of a rank, is the same for each row."""
+def _is_common(shape: tf.TensorShape, rank: int | None) -> bool:
+    """Whether a constant of this shape, broadcast to a rank, is the same for all samples."""
     if shape.rank is None or rank is None:
         return shape.rank == 0
     return shape.rank < rank or (shape.rank == rank and shape[0] == 1)
 
 
-# Ops that compute ---------------------------------------------------------------------------------------------------------------
-
-
-def elementwise(op: Any, kinds: list[Kind]) -> Kind | None:
-    """Rows that meet the same rows and constants; or anything that is copied."""
-    if op.type == "Identity" or (op.type == "Cast" and kinds[0] is not ROWS and op.outputs[0].dtype in (tf.int32, tf.int64)):
+def elementwise(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """Samples combined with the same samples and with constants; or a copy of anything."""
+    if op.type == "Identity" or (op.type == "Cast" and kinds[0] is not SAMPLES and op.outputs[0].dtype in (tf.int32, tf.int64)):
         return kinds[0]
-    return ROWS if _broadcasts_rows(op, kinds) else None
+    return SAMPLES if _broadcasts_samples(op, kinds) else None
 
 
-def equal(op: Any, kinds: list[Kind]) -> Kind | None:
-    """`==` of shapes that do not fit is False, a scalar: they must be known to fit. All tensors have as many rows."""
+def equal(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """`==` of incompatible shapes is a scalar False, so they must be known to match. All tensors have the same batch size."""
     if kinds in ([COUNT, COUNT], [SHAPE, SHAPE]):
         return CONSTANT
     shapes, result = [tensor.shape for tensor in op.inputs], op.outputs[0].shape
@@ -80,114 +74,111 @@ def equal(op: Any, kinds: list[Kind]) -> Kind | None:
     return elementwise(op, kinds) if fit or op.get_attr("incompatible_shape_error") else None
 
 
-def along_last_axis(op: Any, kinds: list[Kind]) -> Kind | None:
-    """The last axis is not that of the rows where there are two."""
-    return ROWS if kinds[0] is ROWS and (op.inputs[0].shape.rank or 0) > 1 and _broadcasts_rows(op, kinds) else None
+def along_last_axis(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """The last axis is not the batch axis if there are at least two."""
+    return SAMPLES if kinds[0] is SAMPLES and (op.inputs[0].shape.rank or 0) > 1 and _broadcasts_samples(op, kinds) else None
 
 
-def along_axes(axes_at: int, rows_at: int) -> Rule:
+def along_axes(axes_at: int, data_at: int) -> Rule:
     """The rule for ops that work along the axes that an input names."""
 
-    def rule(op: Any, kinds: list[Kind]) -> Kind | None:
-        others = {kind for place, kind in enumerate(kinds) if place != rows_at}
-        leaves = is_known(op, axes_at, lambda axes: leave_rows(axes, op.inputs[rows_at]))
-        return ROWS if kinds[rows_at] is ROWS and others == {CONSTANT} and leaves else None
+    def rule(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+        others = {kind for index, kind in enumerate(kinds) if index != data_at}
+        leaves = is_known(op, axes_at, lambda axes: skip_batch_axis(axes, op.inputs[data_at]))
+        return SAMPLES if kinds[data_at] is SAMPLES and others == {CONSTANT} and leaves else None
 
     return rule
 
 
-def all_true(op: Any, kinds: list[Kind]) -> Kind | None:
-    """As other reductions; along the rows too where it is about a check."""
+def all_true(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """As other reductions; also along the batch axis, as assertions do."""
     return along_axes(1, 0)(op, kinds) or (ALL if only_first(kinds) else None)
 
 
-def gather(op: Any, kinds: list[Kind]) -> Kind | None:
-    """Each row picks from a constant, from itself, or the same places as every other row; or elements of a shape are picked."""
+def gather(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """Each sample gathers from a constant, from itself, or at the same indices as all others; or a shape is indexed."""
     if kinds[2] is not CONSTANT:
         return None
     axis, batch_dims = tf.get_static_value(op.inputs[2]), op.get_attr("batch_dims")
     if kinds[0] is SHAPE:
-        places = tf.get_static_value(op.inputs[1])
-        return None if places is None else _part_of_shape(op.inputs[0], places)
-    if kinds[:2] == [CONSTANT, ROWS]:
-        return ROWS if axis == 0 and batch_dims == 0 else None
-    each_from_its_own = kinds[:2] == [ROWS, ROWS] and batch_dims > 0
-    all_alike = kinds[:2] == [ROWS, CONSTANT] and batch_dims == 0
-    return ROWS if (each_from_its_own or all_alike) and leave_rows(axis, op.inputs[0]) else None
+        indices = tf.get_static_value(op.inputs[1])
+        return None if indices is None else _part_of_shape(op.inputs[0], indices)
+    if kinds[:2] == [CONSTANT, SAMPLES]:
+        return SAMPLES if axis == 0 and batch_dims == 0 else None
+    per_sample = kinds[:2] == [SAMPLES, SAMPLES] and batch_dims > 0
+    all_alike = kinds[:2] == [SAMPLES, CONSTANT] and batch_dims == 0
+    return SAMPLES if (per_sample or all_alike) and skip_batch_axis(axis, op.inputs[0]) else None
 
 
-def batch_mat_mul(op: Any, kinds: list[Kind]) -> Kind | None:
-    """Rows of the first matrix become rows of the result, or there is a product for each row."""
+def batch_mat_mul(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """The rows of the first matrix are the samples, or there is one product per sample."""
     ranks = [tensor.shape.rank for tensor in op.inputs]
     if None in ranks:
         return None
     if max(ranks) == 2:
-        return ROWS if only_first(kinds) and not op.get_attr("adj_x") else None
-    rows_lead = all(rank == max(ranks) for rank, kind in zip(ranks, kinds, strict=True) if kind is ROWS)
-    return ROWS if rows_lead and _broadcasts_rows(op, kinds) else None
+        return SAMPLES if only_first(kinds) and not op.get_attr("adj_x") else None
+    batch_leads = all(rank == max(ranks) for rank, kind in zip(ranks, kinds, strict=True) if kind is SAMPLES)
+    return SAMPLES if batch_leads and _broadcasts_samples(op, kinds) else None
 
 
-# Ops that make or change shapes -------------------------------------------------------------------------------------------------
-
-
-def concat(op: Any, kinds: list[Kind]) -> Kind | None:
-    """A shape goes on with constants; rows are joined along another axis."""
+def concat(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """A shape is extended by constants, or samples are concatenated along another axis."""
     if kinds[0] is SHAPE and set(kinds[1:]) == {CONSTANT}:
         return SHAPE
-    return ROWS if set(kinds[:-1]) == {ROWS} and is_known(op, -1, lambda axis: leave_rows(axis, op.inputs[0])) else None
+    return SAMPLES if set(kinds[:-1]) == {SAMPLES} and is_known(op, -1, lambda axis: skip_batch_axis(axis, op.inputs[0])) else None
 
 
-def pack(op: Any, kinds: list[Kind]) -> Kind | None:
-    """A shape is made of a count and constants; rows are joined along a new axis that is not the first."""
+def pack(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """A shape is built from the batch size and constants, or samples are stacked along a new axis that is not the first."""
     if kinds[0] is COUNT and set(kinds[1:]) <= {CONSTANT}:
         return SHAPE
-    return ROWS if set(kinds) == {ROWS} and leave_rows(op.get_attr("axis"), op.inputs[0], new=True) else None
+    return SAMPLES if set(kinds) == {SAMPLES} and skip_batch_axis(op.get_attr("axis"), op.inputs[0], new=True) else None
 
 
-def expand_dims(op: Any, kinds: list[Kind]) -> Kind | None:
-    """The new axis is not the first; of a count, it makes a shape."""
+def expand_dims(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """The new axis is not the first; the batch size becomes a shape."""
     if kinds == [COUNT, CONSTANT]:
         return SHAPE
-    return ROWS if only_first(kinds) and is_known(op, 1, lambda axis: leave_rows(axis, op.inputs[0], new=True)) else None
+    return SAMPLES if only_first(kinds) and is_known(op, 1, lambda axis: skip_batch_axis(axis, op.inputs[0], new=True)) else None
 
 
-def tile(op: Any, kinds: list[Kind]) -> Kind | None:
-    """No row is repeated; or one constant row is, as often as there are rows."""
+def tile(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """No sample is repeated; or a constant is, once per sample."""
     if kinds == [CONSTANT, SHAPE]:
-        return ROWS if op.inputs[0].shape.rank and op.inputs[0].shape[0] == 1 else None
-    return ROWS if only_first(kinds) and is_known(op, 1, lambda times: times[0] == 1) else None
+        return SAMPLES if op.inputs[0].shape.rank and op.inputs[0].shape[0] == 1 else None
+    return SAMPLES if only_first(kinds) and is_known(op, 1, lambda times: times[0] == 1) else None
 
 
-def broadcast_to(op: Any, kinds: list[Kind]) -> Kind | None:
-    """The same constant for each row, or rows that get longer."""
+def broadcast_to(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """The same constant for each sample, or samples that are broadcast along other axes."""
     given, rank = op.inputs[0].shape, op.inputs[1].shape[0]
-    fits = (kinds[0] is ROWS and rank is not None and given.rank == rank) or (kinds[0] is CONSTANT and _same_for_rows(given, rank))
-    return ROWS if kinds[1] is SHAPE and fits else None
+    fits = (kinds[0] is SAMPLES and rank is not None and given.rank == rank) or (kinds[0] is CONSTANT and _is_common(given, rank))
+    return SAMPLES if kinds[1] is SHAPE and fits else None
 
 
-def reshape(op: Any, kinds: list[Kind]) -> Kind | None:
-    """Rows stay rows if there are as many: then each has as many values as before."""
-    if kinds == [ROWS, SHAPE]:
-        return ROWS
+def reshape(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """Samples stay intact if the batch size does: then each has as many values as before."""
+    if kinds == [SAMPLES, SHAPE]:
+        return SAMPLES
     shape, given = tf.get_static_value(op.inputs[1]), op.inputs[0].shape
     if kinds[1] is not CONSTANT or shape is None or not shape.size:
         return None
-    if kinds[0] is not ROWS:
+    if kinds[0] is not SAMPLES:
         return SHAPE if shape.size == 1 else None
     same_size = given.rank is not None and given[1:].num_elements() == np.prod(shape[1:], dtype=np.int64)
-    return ROWS if shape[0] == -1 and same_size else None
+    return SAMPLES if shape[0] == -1 and same_size else None
 
 
-def strided_slice(op: Any, kinds: list[Kind]) -> Kind | None:
-    """The whole of the first axis is taken; or some elements of a shape."""
+def strided_slice(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
+    """The whole batch axis is taken, or some elements of a shape."""
     if set(kinds[1:]) != {CONSTANT}:
         return None
     if kinds[0] is SHAPE:
         return _slice_of_shape(op)
-    return ROWS if kinds[0] is ROWS and _keeps_rows(op) else None
+    return SAMPLES if kinds[0] is SAMPLES and _keeps_batch_axis(op) else None
 
 
-def _slice_of_shape(op: Any) -> Kind | None:
+def _slice_of_shape(op: tf.Operation) -> Kind | None:
     begin, end, stride = map(tf.get_static_value, op.inputs[1:])
     is_plain = not op.get_attr("ellipsis_mask") and not op.get_attr("new_axis_mask")
     if begin is None or end is None or stride is None or begin.size != 1 or not is_plain:
@@ -198,25 +189,25 @@ def _slice_of_shape(op: Any) -> Kind | None:
     return _part_of_shape(op.inputs[0], slice(first, last, stride[0]))
 
 
-def _part_of_shape(shape: Any, part: Any) -> Kind | None:
-    """What some elements of a shape are, of which the first is the number of rows."""
+def _part_of_shape(shape: tf.Tensor, part: int | slice | np.ndarray) -> Kind | None:
+    """The kind of some elements of a shape, whose first is the batch size."""
     if shape.shape[0] is None:
         return None
-    places = np.arange(shape.shape[0])[part]
-    if np.all(places):
+    indices = np.arange(shape.shape[0])[part]
+    if np.all(indices):
         return CONSTANT
-    if places.ndim == 0:
+    if indices.ndim == 0:
         return COUNT
-    return SHAPE if places.ndim == 1 and places[0] == 0 and np.all(places[1:]) else None
+    return SHAPE if indices.ndim == 1 and indices[0] == 0 and np.all(indices[1:]) else None
 
 
-def _keeps_rows(op: Any) -> bool:
+def _keeps_batch_axis(op: tf.Operation) -> bool:
     """Whether a slice such as `x[:, 0]` or `x[..., :3]` takes the whole of axis 0."""
     new, stride = op.get_attr("new_axis_mask"), tf.get_static_value(op.inputs[3])
     if stride is None or not stride.size or new & 1:
         return False
     if op.get_attr("ellipsis_mask") & 1:
-        sliced = sum(not new >> place & 1 for place in range(1, stride.size))
+        sliced = sum(not new >> index & 1 for index in range(1, stride.size))
         return (op.inputs[0].shape.rank or 0) > sliced
     whole = op.get_attr("begin_mask") & op.get_attr("end_mask") & ~op.get_attr("shrink_axis_mask") & 1
     return bool(whole and stride[0] == 1)
