@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tfdist.cluster.devices import default_devices, find_devices, known_devices, share_gpus, short_name
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
+from tfdist.errors import InvalidArgumentError
 from tfdist.strategy.checks import check_same_kind
 from tfdist.strategy.devices import find_own_devices
 
@@ -44,7 +46,7 @@ def test_a_process_takes_its_share_of_the_gpus(machine, local_rank, local_size, 
 
 
 def test_more_processes_than_gpus(machine):
-    with pytest.raises(ValueError, match="Each process of a host needs a GPU of its own.*processes=5, GPUs=4"):
+    with refused(InvalidArgumentError, processes=5, GPUs=4):
         share_gpus(0, 5)
 
 
@@ -64,11 +66,12 @@ def test_names(machine):
 
 @pytest.mark.parametrize("names", [[], ["GPU:4"], ["GPU:0", "gpu:0"]])
 def test_wrong_names(machine, names):
-    with pytest.raises(ValueError, match="must be a list of names of devices, each once, out of .*'GPU:3'.*Received"):
+    with refused(InvalidArgumentError, devices=names) as caught:
         find_devices(names)
+    assert "'GPU:3'" in str(caught.value)
 
 
-@pytest.mark.parametrize(("visible", "count"), [([7, 7], 2), ([7, 8], 4)], ids=["shared", "dealt out"])
+@pytest.mark.parametrize(("visible", "count"), [([7, 7], 2), ([7, 8], 4)], ids=["shared", "separate"])
 def test_gpus_that_each_process_has_for_itself_are_not_shared_again(machine, visible, count):
     """As under Ray, by CUDA_VISIBLE_DEVICES."""
     control = types.SimpleNamespace(rank=0, all_gather_array=lambda array: np.array(visible))
@@ -77,19 +80,19 @@ def test_gpus_that_each_process_has_for_itself_are_not_shared_again(machine, vis
 
 def test_a_rank_without_gpus_is_named():
     check_same_kind([1, 1])
-    with pytest.raises(ValueError, match="Every rank must see GPUs, or none.*Received: no GPU on rank 1"):
+    with pytest.raises(ValueError, match=r"GPU.*Received: \D*1\D*$"):
         check_same_kind([1, 0, 1])
 
 
-@pytest.mark.parametrize("engine", ["horovod", "mpi"])
-def test_gpus_are_shared_before_tensorflow_begins_to_work(engine):
+@pytest.mark.parametrize("backend", ["horovod", "mpi"])
+def test_gpus_are_shared_before_tensorflow_is_initialized(backend):
     """After that it refuses; Horovod's messages are operations of TensorFlow."""
     script = f"""if True:
         import tfdist
         from tensorflow.python.eager import context
         from tfdist.strategy import devices as own_devices
         own_devices.share_gpus = lambda *place: print(place, context.context()._context_handle is None)
-        print(tfdist.HierarchicalStrategy(communicator={engine!r}).devices)
+        print(tfdist.HierarchicalStrategy(communicator={backend!r}).devices)
     """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300, check=False)
     assert done.stdout.splitlines() == ["(0, 1) True", "['CPU:0']"], done.stderr

@@ -4,9 +4,11 @@ from unittest import mock
 
 import pytest
 
+from tests.errors import refused
 from tfdist.cluster.launch import Launch, read_launch
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.errors import InvalidArgumentError, LaunchError
 
 HOROVOD = {"HOROVOD_RANK": "1", "HOROVOD_SIZE": "2"}
 OPEN_MPI = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "PMIX_RANK": "0", "PMIX_NAMESPACE": "x"}
@@ -68,32 +70,32 @@ def test_no_launch(environ):
 
 
 @pytest.mark.parametrize(
-    ("environ", "message"),
+    ("environ", "facts"),
     [
-        ({"HOROVOD_RANK": "2", "HOROVOD_SIZE": "2"}, "less than the size.*HOROVOD_RANK=2"),
-        ({"HOROVOD_RANK": "x", "HOROVOD_SIZE": "2"}, "must be a whole number.*HOROVOD_RANK='x'"),
-        ({"TF_CONFIG": "worker"}, "must be JSON.*Received: TF_CONFIG=worker"),
-        ({"TF_CONFIG": "[1]"}, "must be JSON.*Received"),
-        ({"TF_CONFIG": json.dumps({"cluster": TWO})}, "must name this process's task"),
-        (tf_config("worker", 2, **TWO), "must name this process's task.*'index': 2"),
-        (tf_config("worker", 0, worker=["a:1", "a:1"]), "needs an address of its own"),
-        (tf_config("worker", 0, worker=["a:1", "b"]), r"as host:port. Received: \['b'\]"),
-        (tf_config("worker", 0, ps=["c:1"], **TWO), "Parameter servers are not supported"),
+        ({"HOROVOD_RANK": "2", "HOROVOD_SIZE": "2"}, {"HOROVOD_RANK": 2, "HOROVOD_SIZE": 2}),
+        ({"HOROVOD_RANK": "x", "HOROVOD_SIZE": "2"}, {"HOROVOD_RANK": "x"}),
+        ({"TF_CONFIG": "worker"}, {"TF_CONFIG": "worker"}),
+        ({"TF_CONFIG": "[1]"}, {"TF_CONFIG": "[1]"}),
+        ({"TF_CONFIG": json.dumps({"cluster": TWO})}, {"task": {}}),
+        (tf_config("worker", 2, **TWO), {"task": {"type": "worker", "index": 2}}),
+        (tf_config("worker", 0, worker=["a:1", "a:1"]), {"cluster": {"worker": ["a:1", "a:1"]}}),
+        (tf_config("worker", 0, worker=["a:1", "b"]), {"addresses": ["b"]}),
+        (tf_config("worker", 0, ps=["c:1"], **TWO), {"ps": ["c:1"]}),
     ],
 )
-def test_wrong_values(environ, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_values(environ, facts):
+    with refused(InvalidArgumentError, **facts):
         read_launch(environ)
 
 
-def test_a_launch_that_no_engine_knows_is_never_taken_for_one_process():
-    with pytest.raises(RuntimeError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"):
+def test_a_launch_that_no_backend_supports_is_never_taken_for_one_process():
+    with pytest.raises(LaunchError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"):
         create_communicator("auto", TORCHRUN)
 
 
-def test_an_engine_that_is_not_installed(monkeypatch):
+def test_a_backend_that_is_not_installed(monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "horovod", None)
-    with pytest.raises(RuntimeError, match=r"(?s)HOROVOD_RANK=1.*does not start.*horovod_wheel.sh"):
+    with pytest.raises(LaunchError, match=r"(?s)HOROVOD_RANK=1.*horovod_wheel.sh.*communicator='horovod'"):
         create_communicator("auto", HOROVOD)
 
 
@@ -102,7 +104,7 @@ def test_alone_on_purpose():
 
 
 def test_an_unknown_name():
-    with pytest.raises(ValueError, match="'auto' or one of.*Received: communicator='nccl'"):
+    with refused(InvalidArgumentError, communicator="nccl"):
         create_communicator("nccl")
 
 

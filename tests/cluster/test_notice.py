@@ -1,4 +1,4 @@
-"""What a user is told without having asked."""
+"""Informational log lines are visible by default."""
 
 import logging
 import subprocess

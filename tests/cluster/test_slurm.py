@@ -1,6 +1,8 @@
 import pytest
 
+from tests.errors import refused
 from tfdist.cluster.slurm import expand_counts, expand_nodes, read_addresses, read_allocation
+from tfdist.errors import InvalidArgumentError
 
 STEP = {"SLURM_STEP_NODELIST": "n[1-3]", "SLURM_STEP_TASKS_PER_NODE": "2,1(x2)", "SLURM_STEP_RESV_PORTS": "12000-12003"}
 
@@ -25,7 +27,7 @@ def test_counts():
 
 
 @pytest.mark.parametrize(
-    ("way", "addresses"),
+    ("distribution", "addresses"),
     [
         (None, ("n1:12000", "n1:12001", "n2:12000", "n3:12000")),
         ("block", ("n1:12000", "n1:12001", "n2:12000", "n3:12000")),
@@ -33,8 +35,8 @@ def test_counts():
         ("cyclic:block", ("n1:12000", "n2:12000", "n3:12000", "n1:12001")),
     ],
 )
-def test_where_tasks_are(way, addresses):
-    assert read_addresses({**STEP, **({"SLURM_DISTRIBUTION": way} if way else {})}) == addresses
+def test_task_addresses(distribution, addresses):
+    assert read_addresses({**STEP, **({"SLURM_DISTRIBUTION": distribution} if distribution else {})}) == addresses
 
 
 def test_steps_have_ports_of_their_own():
@@ -44,8 +46,8 @@ def test_steps_have_ports_of_their_own():
     assert len(found) == 4
 
 
-def test_tasks_that_are_dealt_out_in_no_known_way():
-    with pytest.raises(ValueError, match="--distribution=block.*SLURM_DISTRIBUTION=plane"):
+def test_an_unknown_task_distribution_is_refused():
+    with refused(InvalidArgumentError, SLURM_DISTRIBUTION="plane"):
         read_addresses({**STEP, "SLURM_DISTRIBUTION": "plane"})
 
 

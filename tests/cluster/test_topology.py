@@ -2,7 +2,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.errors import refused
 from tfdist.cluster.topology import device_share, Topology
+from tfdist.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize(
@@ -37,5 +39,5 @@ def test_shares_are_disjoint_and_cover_all_devices(local_size, data):
 
 
 def test_more_processes_than_gpus_is_an_error():
-    with pytest.raises(ValueError, match="Received: processes=3, GPUs=2"):
+    with refused(InvalidArgumentError, processes=3, GPUs=2):
         device_share(2, 0, 3)

@@ -1,6 +1,6 @@
-"""Every name, argument and option of an earlier release that has a successor; each still works, with a `DeprecationWarning`.
+"""Deprecated names, arguments and options; each still works, with a `DeprecationWarning`.
 
-Modules are named by strings and imported on use, so that this file depends on no layer and any may import it.
+Modules are named by strings and imported on use, so that any layer may import this file.
 """
 
 import functools
@@ -15,6 +15,8 @@ import types
 import warnings
 from collections.abc import Callable, Sequence
 from typing import TypeVar
+
+from tfdist.errors import ArgumentTypeError
 
 _Class = TypeVar("_Class", bound=type)
 
@@ -128,7 +130,7 @@ def accepts_old_arguments(cls: _Class) -> _Class:
             if old not in kwargs:
                 continue
             if new in kwargs or new in by_position:
-                raise TypeError(f"`{old}` is the old name of `{new}`: give only `{new}`. Received: both, for {cls.__name__}.")
+                raise ArgumentTypeError(f"`{old}` is the old name of `{new}`: give only `{new}`.", **{old: kwargs[old]})
             _warn(f"{cls.__name__}({old}=)", f"use {new}=")
             kwargs[new] = kwargs.pop(old)
         init(*args, **kwargs)

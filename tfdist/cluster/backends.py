@@ -1,15 +1,15 @@
-"""The engines by name: where each is, what starts it, and what installs it."""
+"""The backend registry: the module, launcher and installation command of each backend."""
 
 from typing import NamedTuple
 
 
 class Entry(NamedTuple):
-    """One engine."""
+    """A registered backend."""
 
-    module: str  # the one that has `connect(launch)`
-    launcher: str = ""  # what starts its processes: a program, or "tensorflow" for `tfdist.cli.workers`; none for one process
-    package: str = ""  # what it is built on, as pip names it
-    install: str = ""  # the command that installs or mends that; none where nothing is missing
+    module: str  # defines `connect(launch)`, and `connect_elastic(launch)` if it supports elastic training
+    launcher: str = ""  # a program, or "tensorflow" for `tfdist.cli.workers`; empty for a single process
+    package: str = ""  # the pip package that it needs
+    install: str = ""  # the command that installs or repairs that package, if any
 
 
 BACKENDS = {
@@ -25,5 +25,4 @@ BACKENDS = {
     ),
     "tcp": Entry("tfdist.comm.backends.tcp.backend", "tensorflow", "tensorflow"),
 }
-# By their launchers, of those that have one.
 LAUNCHERS = {entry.launcher: entry for entry in BACKENDS.values() if entry.launcher}

@@ -1,14 +1,15 @@
-"""This process's devices, by names such as "GPU:0"."""
+"""Device discovery and selection, by short names such as "GPU:0"."""
 
 from collections.abc import Sequence
 
 import tensorflow as tf
 
 from tfdist.cluster.topology import device_share
+from tfdist.errors import InvalidArgumentError
 
 
 def short_name(name: str) -> str:
-    """The kind and the number of a device, out of any form of its name.
+    """Normalizes any form of a device name to its kind and index.
 
     Example:
         >>> short_name("/job:localhost/replica:0/task:0/device:gpu:1")
@@ -34,7 +35,7 @@ def default_devices() -> list[str]:
 
 
 def share_gpus(local_rank: int, local_size: int) -> None:
-    """Takes this process's part of the host's GPUs, with memory growth on; it must come before TensorFlow uses any."""
+    """Makes only this process's share of the host's GPUs visible, with memory growth; call it before TensorFlow uses one."""
     gpus = tf.config.list_physical_devices("GPU")
     mine = [gpus[index] for index in device_share(len(gpus), local_rank, local_size)] if gpus else []
     if mine:
@@ -44,19 +45,19 @@ def share_gpus(local_rank: int, local_size: int) -> None:
 
 
 def find_devices(names: Sequence[str]) -> list[str]:
-    """The short names of devices that a user named."""
+    """Validates the device names that a user gave, and returns their short names."""
     short, known = [short_name(name) for name in names] if isinstance(names, list | tuple) else [], known_devices()
     if not short or len(set(short)) < len(short) or not set(short) <= set(known):
-        raise ValueError(f"`devices` must be a list of names of devices, each once, out of {known}. Received: devices={names!r}.")
+        raise InvalidArgumentError(f"`devices` must be a list of names of devices, each once, out of {known}.", devices=names)
     return short
 
 
 def stage_devices(devices: Sequence[str] | int | None, mine: list[str]) -> list[str]:
-    """The devices of a pipeline's stages, by names, by a number or all of `mine`; several stages may be on one."""
+    """The devices of pipeline stages, given by name, by count or as all of `mine`; stages may share a device."""
     if devices is None:
         return mine
     names = mine[: max(devices, 0)] if isinstance(devices, int) else [short_name(name) for name in devices]
     known = known_devices()
     if not names or not set(names) <= set(known) or (isinstance(devices, int) and devices > len(mine)):
-        raise ValueError(f"`devices` must be devices of this process, which has {known}. Received: devices={devices!r}.")
+        raise InvalidArgumentError(f"`devices` must be devices of this process, which has {known}.", devices=devices)
     return names

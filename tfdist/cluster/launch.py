@@ -1,45 +1,46 @@
-"""What the launcher's environment says about this process."""
+"""Launcher detection: this process's rank and job size, from the environment."""
 
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from tfdist.cluster import slurm
+from tfdist.errors import InvalidArgumentError
 
-# Variables of the environment.
-MIN_RANKS = "TFDIST_MIN_NP"  # strategies go on without ranks that are lost, as long as so many are left
-JOINING = "TFDIST_JOIN"  # the others of this process's job are at work already
-PATIENCE = "TFDIST_DROP_SLOW_S"  # how long one rank may keep the others waiting
-JOINED = "TFDIST_JOINED"  # a file which a process makes when it has joined others
-SAVES = "TFDIST_SAVES"  # a file which the first process makes when it ends after training: the others do not save for it
-SILENCE = "TFDIST_SILENCE_S"  # after how long a machine that does not answer counts as gone
-KEY = "TFDIST_KEY"  # a secret that all processes of a job share; others are not let in
+# Environment variables.
+MIN_RANKS = "TFDIST_MIN_NP"  # training continues after the loss of ranks while this many remain
+JOINING = "TFDIST_JOIN"  # this process joins a running job
+PATIENCE = "TFDIST_DROP_SLOW_S"  # how long a straggler may keep the others waiting
+JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
+SAVES = "TFDIST_SAVES"  # a file that the chief creates when it exits after training, so that no other rank saves for it
+SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
+KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 # Exit codes.
-TOO_FEW = 75  # of a job of which too few ranks were left: another start may go better
-NOBODY_LEFT = 69  # of a process that was to join others of whom none is left
-FAILED_AFTER = 70  # of the first process, which has failed when training was over, and may not have saved
-LEFT_OUT = 76  # of a process that the others have gone on without
+TOO_FEW = 75  # too few ranks remain: a restart may help
+NOBODY_LEFT = 69  # a joining worker found no rank to join
+FAILED_AFTER = 70  # the chief failed after training, and may not have saved
+LEFT_OUT = 76  # the other ranks have evicted this process
 
 
 def secret(environ: Mapping[str, str]) -> str:
-    """The key that all processes of a job share, in one line; "" for none."""
+    """The job's shared secret without whitespace; "" if there is none."""
     return "".join(environ.get(KEY, "").split())
 
 
-_TRAINING = ("chief", "master", "worker")  # the first two are names of the same
+_TRAINING = ("chief", "master", "worker")  # the first two are synonyms
 
 
 @dataclasses.dataclass(frozen=True)
 class Launch:
     """One process of a job, as its launcher describes it."""
 
-    launcher: str  # its name for a person
+    launcher: str  # for messages
     rank: int
     size: int
-    backend: str | None  # what can reach the others, such as "mpi"; None where nothing can
-    variables: tuple[str, ...]  # those of the environment that say so
-    addresses: tuple[str, ...] = ()  # where each rank can be called, as host:port, by rank; empty where the engine knows
+    backend: str | None  # such as "mpi"; None if no backend supports this launcher
+    variables: tuple[str, ...]  # the environment variables that this was read from
+    addresses: tuple[str, ...] = ()  # host:port by rank; empty if the backend finds its peers itself
     hint: ClassVar = "Start it with `tfdist run -np N script.py`, by `mpirun` or `horovodrun`, or give each process a TF_CONFIG"
 
     def __str__(self) -> str:
@@ -54,9 +55,9 @@ class _Launcher(NamedTuple):
     needs: tuple[str, ...] = ()
 
 
-# The first row whose variables are all there decides. mpirun also sets PMIx's variables and Slurm's may be around it, so the
-# launchers come before the process managers below them. TF_CONFIG comes after those that have started several processes with a
-# library which connects them, and before the others. srun may set the variables of an MPI that is not here.
+# The first entry whose variables are all set wins. mpirun also sets PMIx's variables and may run inside Slurm, so launchers
+# precede the process managers below them. TF_CONFIG yields only to a launcher that has started several processes and whose
+# library connects them. srun may set the variables of an MPI that is not installed.
 _LAUNCHERS = (
     _Launcher("horovodrun", "HOROVOD_RANK", "HOROVOD_SIZE", "horovod"),
     _Launcher("Open MPI's mpirun", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "mpi"),
@@ -72,9 +73,9 @@ _LAUNCHERS = (
 
 
 def read_launch(environ: Mapping[str, str]) -> Launch | None:
-    """Says which launcher started this process, and as which rank of how many; None if no known launcher's variables are there."""
+    """Detects the launcher, rank and job size; None if no known launcher's variables are set."""
     found = next((_read(environ, each) for each in _LAUNCHERS if {each.rank, each.size, *each.needs} <= environ.keys()), None)
-    # A shell within a job, of srun's for example, is a process of one; a TF_CONFIG that is set there says more.
+    # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there takes precedence.
     is_connected = found is not None and found.size > 1 and found.backend not in (None, "tcp")
     if environ.get("TF_CONFIG") and not is_connected:
         return _read_tf_config(environ["TF_CONFIG"])
@@ -88,7 +89,7 @@ def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
     rank, size = (_number(environ, name) for name in names[:2])
     variables = tuple(f"{name}={environ[name]}" for name in names)
     if not 0 <= rank < size:
-        raise ValueError(f"A rank must be at least 0 and less than the size. Received: {', '.join(variables)}.")
+        raise InvalidArgumentError("A rank must be at least 0 and less than the size.", **{names[0]: rank, names[1]: size})
     return Launch(launcher.name, rank, size, launcher.backend, variables)
 
 
@@ -96,35 +97,31 @@ def _number(environ: Mapping[str, str], name: str) -> int:
     try:
         return int(environ[name])
     except ValueError:
-        raise ValueError(f"{name} must be a whole number. Received: {name}={environ[name]!r}.") from None
+        raise InvalidArgumentError(f"{name} must be an integer.", **{name: environ[name]}) from None
 
 
 def _read_tf_config(text: str) -> Launch | None:
-    """One worker as `tf.distribute`, Kubeflow's TFJob and Ray Train describe it: the chief comes first, then the others by index.
+    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it: the chief first, then workers by index.
 
-    None for a process that trains with no other, such as an evaluator.
+    Returns None for a process that trains with no other, such as an evaluator.
     """
-    cluster, task = _parse(text)
+    try:
+        values = json.loads(text)
+        cluster, task = dict(values.get("cluster") or {}), dict(values.get("task") or {})
+    except (AttributeError, TypeError, ValueError) as error:
+        raise InvalidArgumentError(f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text) from error
     if cluster.get("ps"):
-        raise ValueError(f"Parameter servers are not supported: let the cluster have workers only. Received: TF_CONFIG={text}.")
+        raise InvalidArgumentError("Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"])
     kind, index = str(task.get("type")), str(task.get("index"))
     if not cluster or kind == "evaluator":
         return None
-    places = [(name, str(number)) for name in _TRAINING for number in range(len(cluster.get(name, [])))]
-    if (kind, index) not in places:
-        raise ValueError(f"TF_CONFIG must name this process's task in its cluster. Received: task={task} of cluster={cluster}.")
+    tasks = [(name, str(number)) for name in _TRAINING for number in range(len(cluster.get(name, [])))]
+    if (kind, index) not in tasks:
+        raise InvalidArgumentError("TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster)
     workers = [address for name in _TRAINING for address in cluster.get(name, [])]
     if len(set(workers)) < len(workers):
-        raise ValueError(f"Each task of TF_CONFIG needs an address of its own. Received: cluster={cluster}.")
+        raise InvalidArgumentError("Each task of TF_CONFIG needs a different address.", cluster=cluster)
     if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
-        raise ValueError(f"TF_CONFIG must name each task's address as host:port. Received: {wrong}.")
-    rank = places.index((kind, index))
+        raise InvalidArgumentError("TF_CONFIG must give each task's address as host:port.", addresses=wrong)
+    rank = tasks.index((kind, index))
     return Launch("TF_CONFIG", rank, len(workers), "tcp", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
-
-
-def _parse(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    try:
-        values = json.loads(text)
-        return dict(values.get("cluster") or {}), dict(values.get("task") or {})
-    except (AttributeError, TypeError, ValueError) as error:
-        raise ValueError(f"TF_CONFIG must be JSON with a cluster and a task ({error}). Received: TF_CONFIG={text}.") from error

@@ -1,14 +1,13 @@
-"""Where the settings of ranks differ."""
+"""Differences between nested settings, across ranks or across runs."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 MAX_LINES = 8
 _ABSENT = object()
 
 
-def differences(settings: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Names each setting that is not equal on all ranks, with its values and their ranks; at most `MAX_LINES`, and counts the rest.
+def differences(settings: Sequence[Mapping[str, object]]) -> list[str]:
+    """Lists the settings that differ between ranks, with their values by rank; beyond `MAX_LINES` they are only counted.
 
     Example:
         >>> differences([{"fit": {"epochs": 2}}, {"fit": {"epochs": 3}}])
@@ -17,8 +16,8 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     return _shorten([f"{name}: {_by_rank(values)}" for name, values in _differing(settings)])
 
 
-def changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """Names each setting that has changed since an earlier run; as long as `differences` at most.
+def changes(before: Mapping[str, object], now: Mapping[str, object]) -> list[str]:
+    """Lists the settings that have changed since an earlier run, shortened like `differences`.
 
     Example:
         >>> changes({"fit": {"batch_size": 32}}, {"fit": {"batch_size": 64}})
@@ -27,7 +26,7 @@ def changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     return _shorten([f"{name} was {_round(old)}, is {_round(new)}" for name, (old, new) in _differing([before, now])])
 
 
-def _differing(settings: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, list[Any]]]:
+def _differing(settings: Sequence[Mapping[str, object]]) -> Iterator[tuple[str, list[object]]]:
     flat = [dict(_flatten(setting)) for setting in settings]
     for name in dict.fromkeys(name for setting in flat for name in setting):
         values = [setting.get(name, _ABSENT) for setting in flat]
@@ -40,7 +39,7 @@ def _shorten(lines: list[str]) -> list[str]:
     return lines[:MAX_LINES] + ([f"and {len(rest)} more"] if rest else [])
 
 
-def _flatten(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(value: object, name: str = "") -> Iterator[tuple[str, object]]:
     if isinstance(value, Mapping) and (value or not name):
         for key, inner in value.items():
             yield from _flatten(inner, f"{name}.{key}" if name else str(key))
@@ -51,17 +50,17 @@ def _flatten(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
         yield name, value
 
 
-def _by_rank(values: Sequence[Any]) -> str:
+def _by_rank(values: Sequence[object]) -> str:
     ranks: dict[str, list[str]] = {}
     for rank, value in enumerate(values):
         ranks.setdefault(_name(value), []).append(str(rank))
     return ", ".join(f"{value} on rank{'s' * (len(where) > 1)} {' and '.join(where)}" for value, where in ranks.items())
 
 
-def _name(value: Any) -> str:
+def _name(value: object) -> str:
     return "absent" if value is _ABSENT else repr(value)
 
 
-def _round(value: Any) -> str:
-    """Rates that Keras keeps as float32 are said as they were written."""
+def _round(value: object) -> str:
+    """Prints a float32 learning rate as the user wrote it."""
     return f"{value:.6g}" if isinstance(value, float) else _name(value)

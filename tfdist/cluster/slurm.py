@@ -1,18 +1,20 @@
-"""Which nodes Slurm has given to a job, and where the tasks of a step call each other."""
+"""Slurm: the nodes of an allocation, and the addresses of a step's tasks."""
 
 import re
 from collections.abc import Iterator, Mapping
 
+from tfdist.errors import InvalidArgumentError
+
 PORTS = range(20_000, 32_000)
-"""Where ranks are called, whoever starts them: below the ports that Linux gives to outgoing connections."""
+"""The ports on which ranks listen under any launcher: below Linux's ephemeral ports."""
 _STRIDE = 64
-_SHELL = "4294967290"  # the step that a shell is which `salloc` opens on a node
+_SHELL = "4294967290"  # the step ID of the interactive shell that `salloc` opens on a node
 
 
 def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str, ...]:
-    """The nodes of an allocation, with how many tasks each takes; none within a step, whose tasks have been started already.
+    """The nodes of an allocation as node:tasks; empty within a step, whose tasks are already running.
 
-    A user may have asked for more `processes` than tasks: then nodes take as many as need be.
+    With more `processes` than tasks the counts are left out, so that nodes are oversubscribed.
 
     Example:
         >>> read_allocation({"SLURM_JOB_NODELIST": "n[1-2]", "SLURM_NTASKS": "8", "SLURM_TASKS_PER_NODE": "4(x2)"})
@@ -26,14 +28,14 @@ def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str
 
 
 def _tasks_of_nodes(environ: Mapping[str, str], nodes: int) -> list[int]:
-    """What the user has asked for, else one a node: Slurm then tells how many tasks would find a core."""
+    """The counts that the user requested, else one a node: without a request, Slurm reports the number of cores."""
     counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE", "")) if "SLURM_NTASKS" in environ else []
     is_of_job = len(counts) == nodes and "SLURM_STEP_ID" not in environ
     return counts if is_of_job else [int(environ.get("SLURM_NTASKS_PER_NODE", 1))] * nodes
 
 
 def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Where the tasks of a step can be called, as host:port, by rank.
+    """The host:port of each task of a step, by rank.
 
     Ports are those that `srun --resv-ports` has reserved, or follow from the numbers of the job and its step.
 
@@ -44,23 +46,23 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     """
     nodes = expand_nodes(environ["SLURM_STEP_NODELIST"])
     counts = expand_counts(environ["SLURM_STEP_TASKS_PER_NODE"])
-    # How tasks are dealt out to nodes, and after a colon to cores.
-    way = environ.get("SLURM_DISTRIBUTION", "block").partition(":")[0]
-    if way == "block":
-        places = [node for node, count in enumerate(counts) for _ in range(count)]
-    elif way == "cyclic":
-        places = [node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count]
+    # The part after a colon is about cores.
+    distribution = environ.get("SLURM_DISTRIBUTION", "block").partition(":")[0]
+    if distribution == "block":
+        node_by_rank = [node for node, count in enumerate(counts) for _ in range(count)]
+    elif distribution == "cyclic":
+        node_by_rank = [node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count]
     else:
-        raise ValueError(
-            "Tasks must be dealt out over the nodes in blocks or in turns, or they cannot tell where the others are: use `srun "
-            f"--distribution=block`. Received: SLURM_DISTRIBUTION={way}."
+        raise InvalidArgumentError(
+            "Ranks find each other only if tasks are placed by `srun --distribution=block` or `cyclic`.",
+            SLURM_DISTRIBUTION=distribution,
         )
     first = _first_port(environ)
-    return tuple(f"{nodes[node]}:{first + places[:rank].count(node)}" for rank, node in enumerate(places))
+    return tuple(f"{nodes[node]}:{first + node_by_rank[:rank].count(node)}" for rank, node in enumerate(node_by_rank))
 
 
 def expand_nodes(text: str) -> list[str]:
-    """The names in a list as Slurm writes it.
+    """Expands a Slurm node list.
 
     Example:
         >>> expand_nodes("a,gpu[08-10,12]-ib")
@@ -70,7 +72,7 @@ def expand_nodes(text: str) -> list[str]:
 
 
 def expand_counts(text: str) -> list[int]:
-    """Numbers for each node, which Slurm writes as 4(x2),1."""
+    """Expands Slurm's counts by node, such as 4(x2),1."""
     found = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
     return [int(count) for count, times in found for _ in range(int(times or 1))]
 

@@ -1,6 +1,8 @@
-"""Hosts x processes x devices, as data."""
+"""The topology of a job: hosts x processes x devices."""
 
 import dataclasses
+
+from tfdist.errors import InvalidArgumentError
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,11 +57,11 @@ class Topology:
         return tuple(rank for rank, name in enumerate(self.hosts) if name == host)
 
     def local_rank(self, rank: int) -> int:
-        """The place of a rank among those of its host."""
+        """The index of a rank among those of its host."""
         return self.ranks_on(self.hosts[rank]).index(rank)
 
     def turn(self, rank: int) -> int:
-        """When a rank does what others then find done: rank 0 (0), then the first of each other host (1), then the rest (2)."""
+        """The phase in which a rank runs a chief-first block: rank 0 (0), the first of each other host (1), the rest (2)."""
         return (rank > 0) + (self.local_rank(rank) > 0)
 
     def local_size(self, rank: int) -> int:
@@ -77,20 +79,19 @@ class Topology:
 
 
 def device_share(count: int, local_rank: int, local_size: int) -> range:
-    """The indices of a host's devices that one of its processes gets; the shares of all differ by one at the most.
+    """The indices of a host's devices that one of its processes gets; the shares of all differ by at most one.
 
     Example:
         >>> [list(device_share(5, rank, 2)) for rank in range(2)]
         [[0, 1], [2, 3, 4]]
     """
     if count < local_size:
-        raise ValueError(
-            f"Each process of a host needs a GPU of its own, or the processes fight for its memory. Start at most {count} "
-            f"on this host, or pass `devices=`. Received: processes={local_size}, GPUs={count}."
+        raise InvalidArgumentError(
+            "Each process of a host needs its own GPU: start fewer, or pass `devices=`.", processes=local_size, GPUs=count
         )
     return range(local_rank * count // local_size, (local_rank + 1) * count // local_size)
 
 
 def has_cores_to_spare(cores: int, processes: int) -> bool:
-    """Whether a thread of each process of a host may always look for work, without taking a core on which another computes."""
+    """Whether each process of a host can afford a busy-polling thread without taking a core from computation."""
     return cores >= 4 * processes

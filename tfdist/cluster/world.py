@@ -1,4 +1,4 @@
-"""Who takes part in a job."""
+"""The membership of a job, as one rank sees it."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from tfdist.cluster.topology import Topology
 
 @dataclasses.dataclass(frozen=True)
 class World:
-    """Who is there, seen from one rank: whoever needs a number of ranks or replicas asks this.
+    """The ranks and replicas of a job, as one rank sees them: the only source of their numbers.
 
     ```
     2 ranks with 2 replicas each      rank 0   rank 1
-    replicas, and parts of a batch    0  1     2  3
+    replicas, and shards of a batch   0  1     2  3
     ```
 
     Args:
         rank: This process's rank, from 0.
         topology: Where each rank is, and how many replicas it has.
-        is_elastic: Whether ranks may go and come while a graph is in use that was built for today's. Defaults to `False`.
-        is_isolated: Whether others work beside these ranks, of which these know nothing until they exchange. Defaults to `False`.
+        is_elastic: Whether ranks may leave and join while a traced graph is in use. Defaults to `False`.
+        is_isolated: Whether this is a local step, during which the job's other ranks are hidden. Defaults to `False`.
 
     Example:
         >>> world = World(1, Topology(("a", "b"), (2, 2)))
@@ -50,7 +50,7 @@ class World:
 
     @property
     def alone(self) -> World:
-        """This rank as if there was no other."""
+        """This rank alone, for a local step."""
         here = Topology((self.topology.hosts[self.rank],), (self.num_local,))
         return World(0, here, is_isolated=True)
 
@@ -66,10 +66,10 @@ class World:
 
     @property
     def first_replica(self) -> int:
-        """The number of this rank's first replica among all."""
+        """The global index of this rank's first replica."""
         return sum(self.topology.devices[: self.rank])
 
     @property
     def parts(self) -> list[int]:
-        """Which parts of a batch this rank's replicas have."""
+        """The indices of the batch shards of this rank's replicas."""
         return [self.first_replica + local for local in range(self.num_local)]

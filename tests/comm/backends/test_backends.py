@@ -1,16 +1,20 @@
-"""What every engine must do, on all of them."""
+"""The contract of a backend, checked on each of them."""
 
 import os
 import socket
+import sys
 import threading
 import time
+from unittest import mock
 
 import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tfdist.comm.backends.communicator import create_communicator
+from tfdist.errors import LaunchError
 
 LAYOUTS = (Layout(1, 1), Layout(2, 1, "mpi"), Layout(3, 1, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
 
@@ -55,36 +59,36 @@ def test_host_and_tensor_methods():
     rows = gathered(tf.fill((comm.rank, 3), comm.rank))
     np.testing.assert_array_equal(rows[:, 0], np.repeat(ranks, ranks))
 
-    # The last rank says farewell while the others wait for its part of a sum.
-    farewell = threading.Thread(target=lambda: comm.all_reduce_array(np.full(2, 100)))
+    # The last rank announces its exit while the others wait for it in an all-reduce.
+    announce_exit = threading.Thread(target=lambda: comm.all_reduce_array(np.full(2, 100)))
     if comm.rank == comm.size - 1:
-        farewell.start()
+        announce_exit.start()
         time.sleep(0.3)
     assert backend.all_reduce_small(tf.ones(2, tf.int64), "short").numpy().tolist() == [comm.size] * 2
     if comm.rank < comm.size - 1:
-        farewell.start()
-    farewell.join()
+        announce_exit.start()
+    announce_exit.join()
 
 
 @on_ranks(Layout(3, 1, "mpi"))
-def test_what_mpi_cannot_count_is_sent_in_parts():
+def test_messages_beyond_the_count_limit_of_mpi_are_chunked():
     from mpi4py import MPI
 
     from tfdist.comm.backends.mpi import control_plane as control
 
-    control._MOST_BYTES = 10
+    control._MAX_BYTES = 10
     comm, _ = create_communicator()
     np.testing.assert_array_equal(comm.broadcast_array(np.arange(25.0) + comm.rank, root=1), np.arange(25.0) + 1)
     rows = comm.all_gather_array(np.full((comm.rank, 7), comm.rank))
     np.testing.assert_array_equal(rows[:, 6], [1, 2, 2])
     MPI.Query_thread = lambda: MPI.THREAD_SERIALIZED
-    with pytest.raises(RuntimeError, match="it needs MPI_THREAD_MULTIPLE"):
+    with pytest.raises(LaunchError, match="MPI_THREAD_MULTIPLE"):
         create_communicator()
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
 def test_a_constant_is_sent_each_time():
-    """TensorFlow computes beforehand what depends on constants only, if it does not know that it has an effect."""
+    """TensorFlow folds operations on constants unless they are stateful."""
     comm, backend = create_communicator()
 
     @tf.function
@@ -105,21 +109,25 @@ def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeyp
         raise socket.gaierror("Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail)
-    with pytest.raises(RuntimeError, match=r"(?s)which has none.*/etc/hosts.*Received: host '"):
-        horovod._require_own_address()
+    monkeypatch.setenv("HOROVOD_CONTROLLER", "gloo")
+    for name in ("horovod", "horovod.tensorflow"):
+        monkeypatch.setitem(sys.modules, name, mock.Mock())
+    with refused(LaunchError, host=os.uname().nodename) as caught:
+        horovod.connect(None)
+    assert "/etc/hosts" in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("mine", "cores", "lost"), [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)]
 )
-def test_a_process_that_is_tied_to_one_core_is_noticed(monkeypatch, mine, cores, lost):
+def test_a_process_bound_to_one_core_is_detected(monkeypatch, mine, cores, lost):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: mine)
     monkeypatch.setattr(os, "cpu_count", lambda: cores)
     assert pytest.importorskip("tfdist.comm.backends.mpi.backend").cores_lost() == lost
 
 
 @on_ranks(Layout(2, 1, "horovod"))
-def test_horovod_carries_all_where_ranks_cannot_call_each_other():
+def test_the_control_plane_falls_back_to_horovod_without_tcp():
     from tfdist.comm.backends.horovod import control_plane as control
 
     class Blocked:
@@ -134,7 +142,7 @@ def test_horovod_carries_all_where_ranks_cannot_call_each_other():
             comm, backend = create_communicator()
             assert comm.all_reduce_array(np.array([comm.rank, 1])).tolist() == [1, 2]
             assert comm.all_gather_array(np.array([comm.rank])).tolist() == [0, 1]
-            assert (comm._own is None) is is_blocked
+            assert (comm._tcp is None) is is_blocked
             total = tf.function(lambda: backend.all_reduce_small(tf.fill([3], 1.0 + comm.rank), "short"))()
             assert total.numpy().tolist() == [3, 3, 3]
     control._connect.cache_clear()

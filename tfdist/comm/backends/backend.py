@@ -1,30 +1,35 @@
-"""How tensors are sent."""
+"""The interface of a communication backend."""
+
+from __future__ import annotations
 
 import abc
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.backends.subgroup import Subgroup
 
+if TYPE_CHECKING:  # the command line imports this module without TensorFlow
+    import tensorflow as tf
+
 
 class Backend(abc.ABC):
-    """Moves tensors between the processes of a job, in a `tf.function` and eagerly.
+    """Collectives on tensors between the processes of a job, in a `tf.function` and eagerly.
 
-    To add one, write a module with this, a `ControlPlane` and `connect(launch)`, which returns both, and name it in `tfdist/cluster/backends.py`.
+    To add a backend, write a module whose `connect(launch)` returns a `ControlPlane` and a `Backend`, and register it in
+    `tfdist.cluster.backends.BACKENDS`.
 
     Attributes:
-        name: What a user writes, such as "mpi".
+        name: The value of `communicator=`, such as "mpi".
         size: The number of processes.
-        in_order: Whether operations must run one after the other in the same order on every rank.
-        sum_dtypes: The dtype names that the engine adds; others travel as one of them.
-        has_subgroups: Whether `group` can be called for some of the ranks.
-        transport: Messages from rank to rank, on which plans run; None if the engine has none.
-        members: Regroups the ranks when some have gone or want to join; None where their number stays.
-        hosts: Where each rank is, if TensorFlow is to connect the GPUs; else empty.
-        place_on_host: Which process of its host this is, and how many there are, if messages start TensorFlow, which after that
-            takes no other GPUs; else None, and ranks ask each other.
+        in_order: Whether collectives must run one at a time, in the same order on every rank.
+        sum_dtypes: The dtypes that it can all-reduce; others are cast to one of them.
+        has_subgroups: Whether `group` supports a subset of the ranks.
+        transport: Point-to-point messages, on which plans run; None if it has none.
+        members: Reconfigures the job when ranks leave or join; None unless it is elastic.
+        hosts: The host of each rank, if TensorFlow is to connect the GPUs; else empty.
+        place_on_host: The local rank and local size, if any message would initialize TensorFlow and so fix its GPUs; else None.
     """
 
     name: str
@@ -44,26 +49,26 @@ class Backend(abc.ABC):
 
     @property
     def is_joining(self) -> bool:
-        """Whether this process is about to join others that are at work."""
+        """Whether this process is about to join a running job."""
         return self.members is not None and self.members.is_joining
 
     @property
     def is_alone(self) -> bool:
-        """Whether there is no other process, and none will come."""
+        """Whether there is no other process, and none can join."""
         return self.size == 1 and not self.is_elastic
 
     @abc.abstractmethod
-    def all_reduce(self, tensors: list[Any], name: str) -> list[Any]:
+    def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         """Sums each tensor over all ranks. All are of one dtype out of `sum_dtypes`; `name` is the same on all ranks."""
 
-    def all_reduce_small(self, tensor: Any, name: str) -> Any:
-        """The same for one tensor of a few kilobytes, which costs its latency; all ranks must call it in the same order."""
+    def all_reduce_small(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        """All-reduces a latency-bound tensor of a few kilobytes; all ranks must call it in the same order."""
         return self.all_reduce([tensor], name)[0]
 
     @abc.abstractmethod
-    def all_gather(self, tensor: Any, name: str) -> Any:
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         """Concatenates tensors of all ranks along axis 0, by rank; their lengths may differ."""
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        """Operations among the ranks of one group, of which each rank is in one; for engines without a transport."""
-        raise NotImplementedError(f"{self.name!r} has no operations among some of the ranks.")
+        """This rank's subgroup among disjoint groups of ranks; for backends without a transport."""
+        raise NotImplementedError(f"The backend {self.name!r} has no subgroups.")

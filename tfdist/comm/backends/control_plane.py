@@ -1,4 +1,4 @@
-"""How ranks agree: arrays of the host."""
+"""The interface of a control plane: collectives on small host arrays."""
 
 import abc
 import os
@@ -7,14 +7,13 @@ import socket
 import numpy as np
 
 AWAKE_S = 1e-3
-"""How long a rank stays awake for a few numbers of the others: of a small model, they come one after the other in less."""
+"""How long a rank busy-polls for a short message before it sleeps: a small model's steps follow each other faster."""
 
 
 class ControlPlane(abc.ABC):
-    """Moves small NumPy arrays between the processes of a job, and can end it.
+    """Blocking collectives on small NumPy arrays, and aborting the job.
 
-    A method returns when all ranks have taken part. All must call the same methods in the same order; `tfdist.comm.coordinator` sees to
-    that.
+    All ranks must call the same methods in the same order, which `tfdist.comm.coordinator` checks.
 
     Attributes:
         rank: This process's rank, from 0.
@@ -29,20 +28,19 @@ class ControlPlane(abc.ABC):
         """Concatenates the arrays of all ranks along axis 0, by rank; their lengths may differ."""
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
-        """Adds up the arrays of all ranks, which are of one shape and dtype: what every step waits for."""
-        total: np.ndarray = self.all_gather_array(array[None]).sum(0)
-        return total
+        """Sums the arrays of all ranks, which have the same shape and dtype; every step's barrier waits for it."""
+        return self.all_gather_array(array[None]).sum(0)
 
     @abc.abstractmethod
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         """Returns the array of rank `root`; all ranks pass one of its shape and dtype."""
 
     def abort(self) -> None:
-        """Ends this process and, where the engine can, all others, at once."""
+        """Ends this process and, where the backend can, all others, at once."""
         os._exit(1)
 
     def late_ranks(self) -> list[int]:
-        """Those for which this rank waits now, if it knows them; called by another thread."""
+        """The ranks that this one is waiting for, if known; called from another thread."""
         return []
 
     def all_gather_host_names(self) -> tuple[str, ...]:
@@ -51,7 +49,7 @@ class ControlPlane(abc.ABC):
         return tuple(row.tobytes().decode().rstrip() for row in self.all_gather_array(name))
 
     def broadcast_bytes(self, data: bytes, root: int = 0) -> bytes:
-        """Returns the bytes of rank `root`; what others pass is not looked at."""
+        """Returns the bytes of rank `root`; what other ranks pass is ignored."""
         length = self.broadcast_array(np.array([len(data)]), root)[0]
         mine = np.frombuffer(data, np.uint8) if self.rank == root else np.zeros(int(length), np.uint8)
         return self.broadcast_array(mine, root).tobytes()

@@ -1,6 +1,8 @@
-"""One process: the identity member, whose results are the arguments."""
+"""The backend of a single process, whose collectives return their arguments."""
 
-from typing import Any
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -8,9 +10,12 @@ from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
 
+if TYPE_CHECKING:
+    import tensorflow as tf
+
 
 class LocalControlPlane(ControlPlane):
-    """The control of a job of one process."""
+    """The control plane of a single process."""
 
     rank, size = 0, 1
 
@@ -22,17 +27,17 @@ class LocalControlPlane(ControlPlane):
 
 
 class LocalBackend(Backend):
-    """The engine of a job of one process."""
+    """The backend of a single process."""
 
     name, size = "local", 1
 
-    def all_reduce(self, tensors: list[Any], name: str) -> list[Any]:
+    def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         return list(tensors)
 
-    def all_gather(self, tensor: Any, name: str) -> Any:
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return tensor
 
 
 def connect(launch: Launch | None) -> tuple[LocalControlPlane, LocalBackend]:
-    """Both parts of the communicator."""
+    """Creates the control plane and the backend."""
     return LocalControlPlane(), LocalBackend()

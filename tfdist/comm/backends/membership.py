@@ -1,4 +1,4 @@
-"""Who takes part in a job whose ranks may become fewer, and more."""
+"""Elastic membership: reconfigures a backend when ranks leave or join."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -6,94 +6,88 @@ from typing import Any
 
 from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
-from tfdist.comm.backends.tcp.quorum import LeftOutError
+from tfdist.comm.backends.tcp.quorum import EvictedError
 
 _log = logging.getLogger(__name__)
 
 
 class Membership:
-    """The ranks that are there now.
+    """The current ranks of an elastic job.
 
     Args:
-        mesh: Connects the ranks, which agree by it.
-        reach: Reaches some of them from now on, given by their numbers in the mesh, in order; raises `ConnectionError` if one of
-            them is gone meanwhile.
-        stop: Called before ranks regroup: what is under way ends, also on those who wait for it.
-        blames_ranks: Whether an error may come of a rank that is gone, though the mesh does not know it yet.
+        mesh: The connections over which ranks agree on membership.
+        connect: Connects the backend to these mesh ranks, in order; raises `ConnectionError` if one is lost meanwhile.
+        stop: Aborts the collectives in flight before a reconfiguration, also on the ranks that wait for them.
+        is_peer_error: Whether an error may be due to a lost rank that the mesh has not noticed yet.
 
     Attributes:
-        is_joining: Whether this process is alone until it enters.
-        mesh: The same.
+        is_joining: Whether this process is a joining worker, which is alone until `enter`.
     """
 
     def __init__(
         self,
         mesh: ElasticMesh,
-        reach: Callable[[Sequence[int]], None],
+        connect: Callable[[Sequence[int]], None],
         *,
         stop: Callable[[], None] = lambda: None,
-        blames_ranks: Callable[[Exception], bool] = lambda error: False,
+        is_peer_error: Callable[[Exception], bool] = lambda error: False,
     ) -> None:
-        self.mesh, self._reach, self._stop, self._blames_ranks = mesh, reach, stop, blames_ranks
+        self.mesh, self._connect_ranks, self._stop, self._is_peer_error = mesh, connect, stop, is_peer_error
         self.is_joining = mesh.is_joining
 
     def exit_if_evicted(self) -> None:
-        """Raises `SystemExit` if the others go on without this rank, which must then write none of their files."""
-        if self.mesh.is_left_out():
+        """Raises `SystemExit` if the others continue without this rank, which must then write none of their files."""
+        if self.mesh.is_evicted():
             self.regroup(None)
 
     def are_missed(self, error: Exception) -> bool:
-        """Whether an error came because a rank was missed, so that those who are there must regroup."""
-        if self._blames_ranks(error):
+        """Whether an error is due to a lost rank, so that the remaining ones must reconfigure."""
+        if self._is_peer_error(error):
             self.mesh.note_broken()
         return self.mesh.is_broken
 
-    def regroup(self, news: Any, *, admits: bool = False) -> list[tuple[int, Any]]:
-        """Connects those ranks that are there; each of them calls it, when nothing is being sent.
+    def regroup(self, state: object, *, admits: bool = False) -> list[tuple[int, Any]]:
+        """Reconfigures the backend for the remaining ranks; all of them call it, with no collective in flight.
 
         Args:
-            news: What the others must know of this rank; plain values. None for a guest that has been let in, but not told all.
-            admits: Whether guests are let in, and not somebody missed; the same on all ranks.
+            state: JSON-serializable data for the other ranks; None from a joining worker that lacks the training state.
+            admits: Whether this admits joining workers, rather than recovers from a loss; the same on all ranks.
 
         Returns:
-            For each rank, in order, its number in the job, which it keeps, and what it has said; None for guests, which come last.
+            The permanent mesh rank and the `state` of each rank, in order; joining workers come last, with None.
 
         Raises:
-            SystemExit: If the others go on without this one, or only guests are left.
+            SystemExit: If this rank was evicted, or only joining workers remain.
         """
         while True:
             self._stop()
             try:
-                return self._connect(self.mesh.agree(news, admits=admits))
+                return self._connect(self.mesh.agree(state, admits=admits))
             except ConnectionError:
-                admits = False  # another one is gone
-            except LeftOutError as error:
-                raise _leave(error, LEFT_OUT) from error
+                admits = False  # another rank was lost
+            except EvictedError as error:
+                raise _exit(error, LEFT_OUT) from error
 
     def enter(self) -> list[tuple[int, Any]]:
-        """Lets a guest in; returns the same.
-
-        Raises:
-            SystemExit: If nobody is left, or another one is lost so early that this one comes too late.
-        """
+        """Joins the running job, and returns what `regroup` does; exits if no rank remains, or one is lost during the join."""
         try:
-            said = self.mesh.enter()
+            states = self.mesh.enter()
             self._stop()
-        except (ConnectionError, LeftOutError) as error:
-            raise _leave(error, LEFT_OUT if isinstance(error, LeftOutError) else NOBODY_LEFT) from error
+        except (ConnectionError, EvictedError) as error:
+            raise _exit(error, LEFT_OUT if isinstance(error, EvictedError) else NOBODY_LEFT) from error
         try:
-            return self._connect(said)
+            return self._connect(states)
         except ConnectionError:
             return self.regroup(None)
 
-    def _connect(self, said: dict[int, Any]) -> list[tuple[int, Any]]:
-        if all(news is None for news in said.values()):
-            raise _leave(ConnectionError("All have ended that could tell where training is."), NOBODY_LEFT)
-        self._reach(list(said))
+    def _connect(self, states: dict[int, object]) -> list[tuple[int, Any]]:
+        if all(state is None for state in states.values()):
+            raise _exit(ConnectionError("All ranks that had the training state have exited."), NOBODY_LEFT)
+        self._connect_ranks(list(states))
         self.is_joining = False
-        return list(said.items())
+        return list(states.items())
 
 
-def _leave(error: Exception, code: int) -> SystemExit:
+def _exit(error: Exception, code: int) -> SystemExit:
     _log.error("%s", error)
     return SystemExit(code)

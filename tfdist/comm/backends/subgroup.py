@@ -1,7 +1,12 @@
-"""Some of the ranks, which exchange tensors among themselves."""
+"""The interface of a subgroup: collectives among a subset of the ranks."""
+
+from __future__ import annotations
 
 import abc
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import tensorflow as tf
 
 
 class Subgroup(abc.ABC):
@@ -12,24 +17,24 @@ class Subgroup(abc.ABC):
 
     Attributes:
         size: The number of ranks in the group.
-        rank: This process's place among them, from 0.
+        rank: This process's index among them, from 0.
     """
 
     size: int
     rank: int
 
     @abc.abstractmethod
-    def reduce_scatter(self, tensor: Any, name: str) -> Any:
-        """Sums tensors of one dimension, and returns this rank's part out of `size` equal ones. May write to `tensor`."""
+    def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        """Sums tensors of one dimension, and returns this rank's shard out of `size` equal ones. May write to `tensor`."""
 
     @abc.abstractmethod
-    def all_reduce(self, tensor: Any, name: str) -> Any:
+    def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         """Sums tensors of one dimension. May write to `tensor`."""
 
     @abc.abstractmethod
-    def all_gather(self, tensor: Any, name: str) -> Any:
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         """Concatenates tensors of one dimension and equal lengths."""
 
     @abc.abstractmethod
-    def all_to_all(self, tensor: Any, name: str) -> Any:
-        """Gives row r of a matrix of `size` rows to rank r; returns the rows that were received, by rank."""
+    def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        """Sends row r of a matrix of `size` rows to rank r; returns the rows that were received, by rank."""

@@ -5,7 +5,7 @@ import tensorflow as tf
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, ALIGNMENT_BYTES, BufferPool
 
 
-def test_sizes_that_are_not_used_any_more_are_forgotten():
+def test_unused_sizes_are_evicted():
     pool = BufferPool()
     first = pool.take(1, np.dtype("uint8"))
     for length in range(2, 2000):
@@ -16,7 +16,7 @@ def test_sizes_that_are_not_used_any_more_are_forgotten():
     first[:] = 1
 
 
-def test_a_buffer_is_used_again_when_nobody_looks_at_it():
+def test_an_unreferenced_buffer_is_reused():
     pool = BufferPool()
     first = pool.take(100, np.dtype("float32"))
     view, address = first[10:20].reshape(2, 5), first.ctypes.data
@@ -27,7 +27,7 @@ def test_a_buffer_is_used_again_when_nobody_looks_at_it():
     assert pool.take(100, np.dtype("float32")).ctypes.data == address
 
 
-def test_tensorflow_looks_without_a_copy():
+def test_tensorflow_wraps_a_buffer_without_a_copy():
     pool, addresses = BufferPool(), []
 
     def fill(value):
@@ -46,7 +46,7 @@ def test_tensorflow_looks_without_a_copy():
     assert len(set(addresses)) <= 2
 
 
-def test_results_that_are_kept_are_not_written_over():
+def test_referenced_results_are_not_overwritten():
     pool = BufferPool()
 
     def fill(value):

@@ -2,15 +2,17 @@ import numpy as np
 import pytest
 
 from tests.comm.backends.p2p.threads import inputs, run_ranks
+from tests.errors import refused
 from tfdist.comm.backends.p2p.plan_runner import PlanRunner
 from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import PLANS
 from tfdist.plans.ring import ring
 
 
 @pytest.mark.parametrize("name", PLANS)
 @pytest.mark.parametrize("hosts", [[[0, 1]], [[0], [1], [2]], [[0, 1], [2, 3]], [[0, 1, 2], [3, 4, 5]]], ids=str)
-def test_every_plan_sums_on_every_rank(name, hosts):
+def test_every_plan_all_reduces(name, hosts):
     size = sum(map(len, hosts))
     for length, chunk_bytes in ((0, 64), (1, 64), (101, 64), (101, 2**20)):
         arrays = inputs(size, length)
@@ -27,7 +29,7 @@ def test_every_plan_sums_on_every_rank(name, hosts):
 
 @pytest.mark.parametrize("dtype", ["float32", "float64", "int32", "int64"])
 def test_dtypes_and_order_of_additions(dtype):
-    """All ranks get the same bytes, since each element is added up in one place."""
+    """All ranks get the same bytes, since each element is added up in one index."""
     arrays = np.random.default_rng(0).normal(0, 1000, (4, 1001)).astype(dtype)
 
     def run(transport):
@@ -40,7 +42,7 @@ def test_dtypes_and_order_of_additions(dtype):
 
 
 @pytest.mark.parametrize("name", PLANS)
-def test_the_next_sum_begins_while_the_last_one_is_under_way(name):
+def test_several_all_reduces_in_flight(name):
     hosts = [[0, 1], [2, 3]]
 
     def run(transport):
@@ -54,7 +56,7 @@ def test_the_next_sum_begins_while_the_last_one_is_under_way(name):
         assert all((array == inputs(4, len(array)).sum(0)).all() for array in results)
 
 
-def test_what_was_summed_is_sent_before_its_round_is_over():
+def test_a_reduced_chunk_is_sent_before_its_round_ends():
     """Rank 1 holds back its last chunk until it has a sum of the first one."""
 
     def run(transport):
@@ -63,7 +65,7 @@ def test_what_was_summed_is_sent_before_its_round_is_over():
             runner.run(runner.compile(ring(2, 4), 4), np.ones(4, np.float32))
             return None
         mine, theirs = np.ones(4, np.float32), np.zeros(4, np.float32)
-        requests = [transport.receive(theirs[place : place + 1], 0) for place in (2, 3, 0)]
+        requests = [transport.receive(theirs[index : index + 1], 0) for index in (2, 3, 0)]
         requests.append(transport.send(mine[:1], 0))
         while requests[2] is not None:
             transport.wait_some(requests)
@@ -86,7 +88,7 @@ def test_bytes_and_chunks_on_the_wire():
     assert [t.messages for t in transports] == [10, 10]
 
 
-def test_what_is_not_a_number_is_seen_by_all():
+def test_nan_and_infinity_reach_all_ranks():
     arrays = np.zeros((3, 8), np.float32)
     arrays[1, 0], arrays[0, 1], arrays[0, 2], arrays[2, 2] = np.nan, np.inf, np.inf, -np.inf
 
@@ -105,14 +107,14 @@ def test_what_is_not_a_number_is_seen_by_all():
 
 def test_a_plan_for_other_ranks_sends_nothing():
     def run(transport):
-        with pytest.raises(ValueError, match="a plan for 3 ranks, run by 2"):
+        with refused(InvalidArgumentError, plan_size=3, ranks=2):
             PlanRunner(transport).compile(ring(3, 8), 4)
 
     _, transports = run_ranks(2, run)
     assert [t.messages for t in transports] == [0, 0]
 
 
-def test_rows_are_exchanged():
+def test_all_to_all():
     def run(transport):
         outgoing = 10 * transport.rank + np.repeat(np.arange(3, dtype=np.float32), 5).reshape(3, 5)
         incoming = np.full((3, 5), -1, np.float32)

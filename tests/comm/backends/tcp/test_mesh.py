@@ -10,6 +10,7 @@ import zlib
 import numpy as np
 import pytest
 
+from tests.errors import refused
 from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.p2p.plan_runner import PlanRunner
 from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
@@ -19,6 +20,7 @@ from tfdist.comm.backends.tcp.handshake import answer, call
 from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.errors import CommunicationError, InvalidArgumentError
 from tfdist.plans.ring import ring
 
 
@@ -26,12 +28,12 @@ def addresses(size):
     return [f"127.0.0.1:{port}" for port in free_ports(size)]
 
 
-def run_ranks(places, action, ranks=None, timeout_s=10.0):
+def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
     """Calls `action(mesh)` in a thread for each rank; returns the results, or the errors."""
-    ranks = range(len(places)) if ranks is None else ranks
+    ranks = range(len(endpoints)) if ranks is None else ranks
 
     def work(rank):
-        with contextlib.closing(Mesh(rank, places, timeout_s)) as mesh:
+        with contextlib.closing(Mesh(rank, endpoints, timeout_s)) as mesh:
             try:
                 result = action(mesh)
             except BaseException:
@@ -46,7 +48,7 @@ def run_ranks(places, action, ranks=None, timeout_s=10.0):
     return [future.exception() or future.result() for future in futures]
 
 
-def test_arrays_groups_and_sums():
+def test_collectives_and_subgroups():
     def exchange(mesh):
         control, transport = TcpControlPlane(TcpTransport(mesh)), TcpTransport(mesh)
         ragged = control.all_gather_array(np.full((mesh.rank, 2), mesh.rank, np.int64))
@@ -62,63 +64,63 @@ def test_arrays_groups_and_sums():
     assert [result[3] for result in results] == [[0, 2], [3, 1], [0, 2], [3, 1]]
 
 
-def test_who_does_not_start_is_named_and_the_port_is_free_again():
-    places = addresses(4)
+def test_a_missing_rank_is_named_and_the_port_is_released():
+    endpoints = addresses(4)
     for _ in range(2):
-        errors = run_ranks(places, None, ranks=[0, 1, 3], timeout_s=1)
+        errors = run_ranks(endpoints, None, ranks=[0, 1, 3], timeout_s=1)
         assert all(isinstance(error, TimeoutError) for error in errors)
         for rank, error in zip((0, 1, 3), errors, strict=True):
-            assert f"Received by rank {rank}: nothing from rank 2 at {places[2]}." in str(error)
+            assert f"Received by rank {rank}: nothing from rank 2 at {endpoints[2]}." in str(error)
 
 
-def test_who_ends_is_named():
+def test_a_lost_rank_is_named():
     def wait_for_rank_1(mesh):
         transport = TcpTransport(mesh)
         connected.wait()
         if mesh.rank == 1:
             mesh.close()
             return None
-        with pytest.raises(ConnectionError) as caught:
+        with pytest.raises(CommunicationError) as caught:
             # Rank 2 waits for one that waits itself.
             transport.wait_some([transport.receive(np.empty(1), 1 if mesh.rank == 0 else 0)])
         return str(caught.value)
 
-    places, connected = addresses(3), threading.Barrier(3, timeout=30)
-    of_rank_0, _, of_rank_2 = run_ranks(places, wait_for_rank_1)
-    assert of_rank_0 == f"The connection to rank 1 at {places[1]} is broken: it has ended."
-    assert of_rank_2 == f"These have ended, or cannot be reached any more: rank 1 at {places[1]}."
+    endpoints, connected = addresses(3), threading.Barrier(3, timeout=30)
+    of_rank_0, _, of_rank_2 = run_ranks(endpoints, wait_for_rank_1)
+    assert of_rank_0 == f"The connection to rank 1 at {endpoints[1]} is broken: the peer has closed it."
+    assert of_rank_2 == f"Lost rank 1 at {endpoints[1]}: exited or unreachable."
 
 
-def test_who_is_no_rank_of_this_job_is_not_answered():
-    places = addresses(2)
-    again = _HELLO.pack(_MAGIC, zlib.crc32(" ".join(places).encode()), 0, 1)  # a rank that was started again
+def test_foreign_connections_are_rejected():
+    endpoints = addresses(2)
+    again = _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1)  # a rank that was started again
 
     def be_called(mesh):
         if mesh.rank == 0:
-            for words in (b"GET / HTTP/1.1\r\nHost: here\r\n\r\n", b"short", again):
-                with socket.create_connection(("127.0.0.1", int(places[0].split(":")[1]))) as stranger:
-                    stranger.sendall(words)
+            for data in (b"GET / HTTP/1.1\r\nHost: here\r\n\r\n", b"short", again):
+                with socket.create_connection(("127.0.0.1", int(endpoints[0].split(":")[1]))) as stranger:
+                    stranger.sendall(data)
                     with contextlib.suppress(OSError):  # the connection may be closed already
                         stranger.shutdown(socket.SHUT_WR)
                         assert stranger.recv(8) == b""
         return TcpControlPlane(TcpTransport(mesh)).all_gather_array(np.array([mesh.rank])).tolist()
 
-    assert run_ranks(places, be_called) == [[0, 1], [0, 1]]
+    assert run_ranks(endpoints, be_called) == [[0, 1], [0, 1]]
 
 
 def test_a_rank_that_is_started_again_while_others_start():
-    places = addresses(3)
+    endpoints = addresses(3)
 
     def start(rank):
-        with contextlib.closing(Mesh(rank, places, 20.0)) as mesh:
+        with contextlib.closing(Mesh(rank, endpoints, 20.0)) as mesh:
             return TcpControlPlane(TcpTransport(mesh)).all_gather_array(np.array([rank])).tolist()
 
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         results = [pool.submit(start, 0)]
         while True:
             with contextlib.suppress(ConnectionRefusedError):
-                with socket.create_connection(("127.0.0.1", int(places[0].split(":")[1]))) as dies:
-                    assert call(dies, _HELLO.pack(_MAGIC, zlib.crc32(" ".join(places).encode()), 0, 1), b"")
+                with socket.create_connection(("127.0.0.1", int(endpoints[0].split(":")[1]))) as dies:
+                    assert call(dies, _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1), b"")
                     time.sleep(0.2)  # rank 0 takes it for rank 1
                     break
         results += [pool.submit(start, 1), pool.submit(start, 2)]
@@ -126,13 +128,13 @@ def test_a_rank_that_is_started_again_while_others_start():
 
 
 def test_a_port_that_is_taken():
-    (place,) = addresses(1)
-    with socket.create_server(("127.0.0.1", int(place.split(":")[1]))):
-        with pytest.raises(OSError, match=f"another program has this one. Received: {place}"):
-            Mesh(0, [place], 1)
+    (address,) = addresses(1)
+    with socket.create_server(("127.0.0.1", int(address.split(":")[1]))):
+        with pytest.raises(OSError, match=f"Received: {address}"):
+            Mesh(0, [address], 1)
 
 
-def test_the_time_to_start(monkeypatch):
+def test_the_start_timeout(monkeypatch):
     launch = Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=tuple(addresses(2)))
     monkeypatch.setenv("TFDIST_START_TIMEOUT_S", "0.2")
     begin_s = time.monotonic()
@@ -140,15 +142,15 @@ def test_the_time_to_start(monkeypatch):
         connect(launch)
     assert time.monotonic() - begin_s < 5
     monkeypatch.setenv("TFDIST_START_TIMEOUT_S", "soon")
-    with pytest.raises(ValueError, match="must be a number of seconds. Received: TFDIST_START_TIMEOUT_S='soon'"):
+    with refused(InvalidArgumentError, TFDIST_START_TIMEOUT_S="soon"):
         connect(launch)
-    with pytest.raises(ValueError, match="finds the others by the variable TF_CONFIG"):
+    with pytest.raises(InvalidArgumentError, match="TF_CONFIG"):
         connect(None)
 
 
 @pytest.mark.parametrize("secrets", [(b"", b""), (b"one", b"one"), (b"one", b"two"), (b"one", b"")])
 def test_both_sides_must_know_the_secret(secrets):
-    """Whoever answers too: a stranger may have taken the port of a rank that has ended."""
+    """The server too: a stranger may have taken the port of a rank that has ended."""
     caller, answerer = socket.socketpair()
     with concurrent.futures.ThreadPoolExecutor(2) as pool, caller, answerer:
         called = pool.submit(lambda: call(caller, b"hello", secrets[0]) or caller.close())
@@ -156,7 +158,7 @@ def test_both_sides_must_know_the_secret(secrets):
         assert bool(called.result()) == bool(answered.result()) == (secrets[0] == secrets[1])
 
 
-def test_who_lets_everybody_in_is_not_believed():
+def test_a_server_with_a_wrong_proof_is_rejected():
     caller, stranger = socket.socketpair()
     with caller, stranger:
         stranger.sendall(bytes(16 + 32))  # its random number, and a wrong proof
@@ -178,7 +180,7 @@ def test_a_caller_learns_that_the_other_side_has_given_up():
     answerer.settimeout(0.1)
 
     class Busy:
-        """A caller that is held up before its last word."""
+        """A caller that is held up before its proof."""
 
         recv = caller.recv
 

@@ -1,19 +1,25 @@
-"""Arrays of the host by MPI."""
+"""The control plane over MPI."""
 
-from typing import Any
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
-from tfdist.comm.backends.mpi.transport import as_bytes, wait_until
+from tfdist.comm.backends.mpi.transport import wait_until
+from tfdist.comm.backends.p2p.transport import as_bytes
 
-_MOST_BYTES = 2**30  # MPI counts by 32 bits
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+_MAX_BYTES = 2**30  # MPI's counts have 32 bits
 
 
 class MpiControlPlane(ControlPlane):
     """Gathers and broadcasts on one MPI communicator, which nothing else uses at the same time."""
 
-    def __init__(self, comm: Any) -> None:
+    def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
 
@@ -21,10 +27,10 @@ class MpiControlPlane(ControlPlane):
         array = np.ascontiguousarray(array)
         row_bytes = int(np.prod(array.shape[1:], dtype=np.int64)) * array.itemsize
         counts = np.empty(self.size, np.int64)
-        # Here a rank waits until all have come; what follows is under way at once.
+        # Only this call waits for late ranks, so the blocking ones below do not spin for long.
         wait_until(self._comm.Iallgather(np.array([len(array)], np.int64), counts).Test)
         gathered = np.empty((int(counts.sum()), *array.shape[1:]), array.dtype)
-        if counts.sum() * row_bytes <= _MOST_BYTES:
+        if counts.sum() * row_bytes <= _MAX_BYTES:
             self._comm.Allgatherv(as_bytes(array), [as_bytes(gathered), (counts * row_bytes).tolist()])
             return gathered
         for root, rows in enumerate(np.split(gathered, np.cumsum(counts)[:-1])):
@@ -45,8 +51,8 @@ class MpiControlPlane(ControlPlane):
 
     def _broadcast(self, array: np.ndarray, root: int) -> None:
         sent = as_bytes(array)
-        for start in range(0, len(sent), _MOST_BYTES):
-            self._comm.Bcast(sent[start : start + _MOST_BYTES], root)
+        for start in range(0, len(sent), _MAX_BYTES):
+            self._comm.Bcast(sent[start : start + _MAX_BYTES], root)
 
     def abort(self) -> None:
         self._comm.Abort(1)

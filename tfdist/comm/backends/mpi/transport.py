@@ -1,4 +1,4 @@
-"""Messages by MPI, also for ranks that go on when some of them are gone, and how a rank waits for it."""
+"""Point-to-point messages over MPI, with and without fault tolerance."""
 
 from __future__ import annotations
 
@@ -8,66 +8,67 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
-_QUESTIONS_AT_ONCE = 20
-_FIRST_NAP_S, _LONGEST_NAP_S = 3e-5, 2e-4
-_LOOK_AFTER_S = 0.005
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+_Result = TypeVar("_Result")
+_IMMEDIATE_POLLS = 20
+_MIN_SLEEP_S, _MAX_SLEEP_S = 3e-5, 2e-4
+_CHECK_INTERVAL_S = 0.005
 
 
 class MpiTransport(Transport):
     """Point-to-point messages on one MPI communicator, which nothing else uses at the same time."""
 
-    def __init__(self, mpi: Any, comm: Any) -> None:
+    def __init__(self, mpi: ModuleType, comm: MPI.Comm) -> None:
         self._mpi, self._comm = mpi, comm
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
 
-    def send(self, view: np.ndarray, destination: int) -> Any:
+    def send(self, view: np.ndarray, destination: int) -> MPI.Request:
         return self._comm.Isend(as_bytes(view), destination)
 
-    def receive(self, view: np.ndarray, source: int) -> Any:
+    def receive(self, view: np.ndarray, source: int) -> MPI.Request:
         return self._comm.Irecv(as_bytes(view), source)
 
     def among(self, groups: Sequence[Sequence[int]]) -> MpiTransport:
         number, mine = next((number, ranks) for number, ranks in enumerate(groups) if self.rank in ranks)
         return MpiTransport(self._mpi, self._comm.Split(number, list(mine).index(self.rank)))
 
-    def wait_some(self, requests: list[Any]) -> list[int]:
+    def wait_some(self, requests: list[MPI.Request]) -> list[int]:
         return list(wait_until(lambda: self._mpi.Request.Testsome(requests)))
 
 
 class ElasticMpiTransport(MpiTransport):
-    """Messages by MPI among those ranks that are there, by its extension ULFM.
+    """Point-to-point messages among the remaining ranks, by MPI's fault tolerance extension ULFM.
 
     ```
-    a rank is gone     who waits for it hears so from MPI; others, from the mesh
-    revoke             whatever is under way fails, on all ranks
-    shrink             a communicator of those that are left
+    a rank is lost     ranks that wait for it learn so from MPI; others, from the mesh
+    revoke             all operations in flight fail, on all ranks
+    shrink             creates a communicator of the remaining ranks
     ```
     """
 
-    def __init__(self, mpi: Any, mesh: ElasticMesh, control: ControlPlane) -> None:
+    def __init__(self, mpi: ModuleType, mesh: ElasticMesh, control: ControlPlane) -> None:
         super().__init__(mpi, mpi.COMM_WORLD.Dup())
-        self._mesh, self._control, self._looked_s = mesh, control, 0.0
+        self._mesh, self._control, self._checked_s = mesh, control, 0.0
         self._shrunk = 0
-        self._shrinking: Any = None
+        self._shrinking: concurrent.futures.Future[MPI.Comm] | None = None
 
     def stop(self) -> None:
-        """Ends what is under way, on all ranks."""
+        """Aborts the operations in flight, on all ranks."""
         self._comm.Revoke()
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Reaches these ranks from now on, which are all that are left.
-
-        Raises:
-            ConnectionError: If one of them is gone meanwhile. Then some may have shrunk once more than others.
-        """
+        """Shrinks to the remaining ranks. If one is lost meanwhile it raises `ConnectionError`, and some may be a shrink ahead."""
         wanted = 1 + int(self._control.all_gather_array(np.array([self._shrunk])).max())
         while self._shrunk < wanted:
             self._shrink()
@@ -77,35 +78,37 @@ class ElasticMpiTransport(MpiTransport):
             raise ConnectionError(f"MPI reaches {self.size} ranks, where {len(ranks)} are left.")
 
     def _shrink(self) -> None:
-        # It waits for all, as long as one that has not asked yet lives: what was asked for comes when the others have regrouped.
+        # `Shrink` blocks until every living rank calls it, so a pending call completes after the others have reconfigured.
         # `Ishrink` would not need a thread, but fails in Open MPI 5.0.
-        self._shrinking = self._shrinking or _run_beside(self._comm.Shrink)
-        wait_until(lambda: self._look() or self._shrinking.done())
+        self._shrinking = self._shrinking or _run_in_daemon(self._comm.Shrink)
+        self._wait(self._shrinking.done)
         self._comm, self._shrinking, self._shrunk = self._shrinking.result(), None, self._shrunk + 1
 
-    def wait_some(self, requests: list[Any]) -> list[int]:
+    def wait_some(self, requests: list[MPI.Request]) -> list[int]:
         try:
-            return list(wait_until(lambda: self._look() or self._mpi.Request.Testsome(requests)))
+            return list(self._wait(lambda: self._mpi.Request.Testsome(requests)))
         except (self._mpi.Exception, ConnectionError) as error:
             self._mesh.note_broken()
             self._comm.Revoke()
-            for request in filter(None, requests):  # or MPI could write where somebody else has put something
+            for request in filter(None, requests):  # or MPI could write into a buffer that is reused
                 with contextlib.suppress(self._mpi.Exception):
                     wait_until(request.Test)
             raise ConnectionError(f"MPI has lost a rank: {error}") from error
 
-    def _look(self) -> bool:
-        """Finds out, now and then, whether all are there; else raises `ConnectionError`."""
-        now_s = time.monotonic()
-        if now_s - self._looked_s > _LOOK_AFTER_S:
-            self._looked_s = now_s
-            self._mesh.look()
-        return False
+    def _wait(self, poll: Callable[[], _Result]) -> _Result:
+        """Like `wait_until`, but periodically checks the mesh, which raises `ConnectionError` if a rank is lost."""
+
+        def check_and_poll() -> _Result:
+            if (now_s := time.monotonic()) - self._checked_s > _CHECK_INTERVAL_S:
+                self._checked_s = now_s
+                self._mesh.check_peers()
+            return poll()
+
+        return wait_until(check_and_poll)
 
 
-def _run_beside(action: Callable[[], Any]) -> concurrent.futures.Future[Any]:
-    """Does something in a thread that does not keep the process alive."""
-    done = concurrent.futures.Future[Any]()
+def _run_in_daemon(action: Callable[[], _Result]) -> concurrent.futures.Future[_Result]:
+    done = concurrent.futures.Future[_Result]()
 
     def run() -> None:
         try:
@@ -117,32 +120,22 @@ def _run_beside(action: Callable[[], Any]) -> concurrent.futures.Future[Any]:
     return done
 
 
-def as_bytes(array: np.ndarray) -> np.ndarray:
-    """A view of the bytes of a contiguous array."""
-    return array.reshape(-1).view(np.uint8)
+def wait_until(poll: Callable[[], _Result], *, awake_s: float = 0) -> _Result:
+    """Polls until the result is true: a few times at once, which suits shared memory, then with exponential backoff.
 
-
-def wait_until(ask: Callable[[], Any], *, awake_s: float = 0) -> Any:
-    """Asks until there is an answer: a few times at once, which serves messages in memory, and then with naps, longer and longer.
-
-    MPI's own waits ask all the time, and so take the core on which another rank computes. On a wire, nothing new comes in a tenth
-    of a millisecond that was not better spent there.
-
-    Args:
-        ask: Returns what is true, or not yet.
-        awake_s: How long to ask again after others have had the core, before the first nap: to wake up takes as long as a short
-            message. Defaults to 0.
+    MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only yields the core between polls,
+    since waking up takes as long as a short message.
     """
-    for _ in range(_QUESTIONS_AT_ONCE):
-        if answer := ask():
+    for _ in range(_IMMEDIATE_POLLS):
+        if answer := poll():
             return answer
     end_s = time.perf_counter() + awake_s
     while time.perf_counter() < end_s:
         os.sched_yield()
-        if answer := ask():
+        if answer := poll():
             return answer
-    nap_s = _FIRST_NAP_S
-    while not (answer := ask()):
-        time.sleep(nap_s)
-        nap_s = min(1.5 * nap_s, _LONGEST_NAP_S)
+    sleep_s = _MIN_SLEEP_S
+    while not (answer := poll()):
+        time.sleep(sleep_s)
+        sleep_s = min(1.5 * sleep_s, _MAX_SLEEP_S)
     return answer

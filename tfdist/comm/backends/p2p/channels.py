@@ -1,26 +1,27 @@
-"""Arrays for one other rank, which travel while both of them compute."""
+"""Asynchronous point-to-point channels between two ranks."""
 
 import math
 import queue
 import threading
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets
-from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 
 
 class Kind(NamedTuple):
-    """What is known of an array before it comes."""
+    """The number of dimensions and the dtype of an expected array."""
 
     dimensions: int
-    dtype: Any
+    dtype: npt.DTypeLike
 
 
 class Outbox:
-    """Sends messages of several arrays to the only other rank of a transport, one after the other, in a thread of its own."""
+    """A send queue: a background thread sends lists of arrays, in order, to the only other rank of a transport."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -29,10 +30,7 @@ class Outbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-outbox").start()
 
     def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
-        """Hands over arrays; raises what went wrong if a message before this one could not be sent.
-
-        Who expects a later epoch, a number that rises, will not take this message.
-        """
+        """Queues arrays, which a receiver that expects a later epoch discards; raises the error of an earlier send."""
         if self._error is not None:
             raise self._error
         self._waiting.put((epoch, pack(arrays)))
@@ -48,7 +46,7 @@ class Outbox:
 
 
 class Inbox:
-    """Receives what an `Outbox` sends, as soon as it comes, by a transport that nothing else uses."""
+    """A receive queue: a background thread receives what an `Outbox` sends, over a dedicated transport."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -57,12 +55,12 @@ class Inbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-inbox").start()
 
     def expect(self, epoch: int, count: int) -> None:
-        """Says that so many messages of an epoch will come; a rank that waits for none can end."""
+        """Announces `count` messages of an epoch; a rank that expects none can exit."""
         for _ in range(count):
             self._expected.put(epoch)
 
     def get(self, kinds: Sequence[Kind]) -> list[np.ndarray]:
-        """Waits for the next message, whose arrays are of these kinds; raises what went wrong if the other rank is gone."""
+        """Waits for the next message, whose arrays are of these kinds; raises if the sender is lost."""
         found = self._arrived.get()
         if isinstance(found, Exception):
             raise found
@@ -73,29 +71,29 @@ class Inbox:
             expected = self._expected.get()
             try:
                 epoch, message = self._receive()
-                while epoch < expected:  # that one was interrupted
+                while epoch < expected:  # that epoch was interrupted
                     epoch, message = self._receive()
                 self._arrived.put(message)
             except Exception as error:
                 self._arrived.put(error)
 
     def _receive(self) -> tuple[int, np.ndarray]:
-        about = np.empty(2, np.int64)
-        self._transport.wait_some([self._transport.receive(about, 1 - self._transport.rank)])
-        message = np.empty(about[1], np.uint8)
+        header = np.empty(2, np.int64)
+        self._transport.wait_some([self._transport.receive(header, 1 - self._transport.rank)])
+        message = np.empty(header[1], np.uint8)
         self._transport.wait_some([self._transport.receive(message, 1 - self._transport.rank)])
-        return int(about[0]), message
+        return int(header[0]), message
 
 
 def pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
-    """Arrays as one of bytes, with their shapes before them.
+    """Serializes arrays into one byte array, after a header with their shapes.
 
     Example:
         >>> [each.tolist() for each in unpack(pack([np.eye(2), np.array(3)]), [Kind(2, "float64"), Kind(0, "int64")])]
         [[[1.0, 0.0], [0.0, 1.0]], 3]
     """
     shapes = np.array([size for array in arrays for size in array.shape], np.int64)
-    parts = [np.ascontiguousarray(part).reshape(-1).view(np.uint8) for part in (shapes, *arrays)]
+    parts = [as_bytes(np.ascontiguousarray(part)) for part in (shapes, *arrays)]
     *starts, end = aligned_offsets([part.size for part in parts], 1)
     message = np.empty(end, np.uint8)
     for start, part in zip(starts, parts, strict=True):

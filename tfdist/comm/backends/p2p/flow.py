@@ -1,4 +1,4 @@
-"""One rank's part of a plan, and an array on which it is under way."""
+"""One rank's schedule within a plan, and its execution state on an array."""
 
 import itertools
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ import numpy as np
 from tfdist.plans.plan import Plan
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     """One chunk that this rank sends, or receives, in a round of the plan."""
 
     round: int
@@ -19,54 +19,53 @@ class Piece(NamedTuple):
     add: bool
 
 
-class Part(NamedTuple):
-    """What one rank does of a plan.
+class RankSchedule(NamedTuple):
+    """The messages of one rank in a plan, and their dependencies.
 
     Args:
-        receives: In the order of rounds.
-        sends: The same.
-        needs: How many receives must be in the array before each of these messages: first those of `receives`, then of `sends`.
-        needed_by: For each receive, the messages that wait for it.
-        added: How many elements arrive that are added.
+        receives, sends: In the order of rounds.
+        needs: For each of `receives` and then of `sends`, how many receives must be applied before it.
+        needed_by: For each receive, the messages that depend on it.
+        added: The number of received elements that are added.
     """
 
-    receives: tuple[Piece, ...]
-    sends: tuple[Piece, ...]
+    receives: tuple[Chunk, ...]
+    sends: tuple[Chunk, ...]
     needs: tuple[int, ...]
     needed_by: tuple[tuple[int, ...], ...]
     added: int
 
 
-def part_of(plan: Plan, rank: int, chunk: int) -> Part:
-    """The part of one rank, in messages of at most `chunk` elements.
+def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
+    """Compiles a plan for one rank, into messages of at most `chunk` elements.
 
-    A message waits for what earlier rounds bring to the same elements: what is sent, since it carries the sum; what is added, so
-    that the order of additions is always the same, and with it the last bit of the sum.
+    A message depends on the receives of earlier rounds that overlap it: a send, since it carries their sum; a receive, so that the
+    order of additions is fixed and the result is bitwise reproducible.
 
     Example:
         >>> from tfdist.plans.ring import ring
-        >>> part = part_of(ring(2, 4), rank=0, chunk=2)
-        >>> part.sends
-        (Piece(round=0, peer=1, start=2, stop=4, add=True), Piece(round=1, peer=1, start=0, stop=2, add=False))
-        >>> part.needs  # what it sends last is the sum of what it has and what it received first
+        >>> schedule = schedule_for(ring(2, 4), rank=0, chunk=2)
+        >>> schedule.sends
+        (Chunk(round=0, peer=1, start=2, stop=4, add=True), Chunk(round=1, peer=1, start=0, stop=2, add=False))
+        >>> schedule.needs  # the last send depends on the first receive
         (0, 0, 0, 1)
     """
-    receives: list[Piece] = []
-    sends: list[Piece] = []
+    receives: list[Chunk] = []
+    sends: list[Chunk] = []
     for number, transfers in enumerate(plan):
-        receives += _pieces(transfers[transfers["destination"] == rank], "source", number, chunk)
-        sends += _pieces(transfers[transfers["source"] == rank], "destination", number, chunk)
-    waiting, receive = _waits(receives, sends)
+        receives += _chunks(transfers[transfers["destination"] == rank], "source", number, chunk)
+        sends += _chunks(transfers[transfers["source"] == rank], "destination", number, chunk)
+    waiting, receive = _dependencies(receives, sends)
     needs = np.bincount(waiting, minlength=len(receives) + len(sends)).tolist()
     ends = np.cumsum(np.bincount(receive, minlength=len(receives))).tolist()
-    in_turn = waiting[np.lexsort((waiting, receive))].tolist()
-    needed_by = [tuple(in_turn[first:end]) for first, end in itertools.pairwise([0, *ends])]
+    dependents = waiting[np.lexsort((waiting, receive))].tolist()
+    needed_by = [tuple(dependents[first:end]) for first, end in itertools.pairwise([0, *ends])]
     added = sum(each.stop - each.start for each in receives if each.add)
-    return Part(tuple(receives), tuple(sends), tuple(needs), tuple(needed_by), added)
+    return RankSchedule(tuple(receives), tuple(sends), tuple(needs), tuple(needed_by), added)
 
 
-def _waits(receives: list[Piece], sends: list[Piece]) -> tuple[np.ndarray, np.ndarray]:
-    """The places of messages, each with that of a receive of an earlier round that brings some of its elements."""
+def _dependencies(receives: list[Chunk], sends: list[Chunk]) -> tuple[np.ndarray, np.ndarray]:
+    """Pairs of indices: a message, and an overlapping receive of an earlier round."""
     every = [(each.round, each.start, each.stop) for each in receives + sends]
     rounds, starts, stops = np.array(every, np.int64).reshape(-1, 3).T
     pairs = [np.empty((2, 0), np.int64)]
@@ -74,7 +73,7 @@ def _waits(receives: list[Piece], sends: list[Piece]) -> tuple[np.ndarray, np.nd
         of_round = np.flatnonzero(rounds[: len(receives)] == number)
         of_round = of_round[np.argsort(starts[of_round])]
         later = np.flatnonzero(rounds > number)
-        # Those that may have some of its elements stand side by side.
+        # Sorted by start, the receives that may overlap a message are adjacent.
         first = np.searchsorted(np.maximum.accumulate(stops[of_round]), starts[later], side="right")
         counts = np.maximum(np.searchsorted(starts[of_round], stops[later]) - first, 0)
         waiting, begins = np.repeat(later, counts), np.repeat(first - np.cumsum(counts) + counts, counts)
@@ -84,49 +83,49 @@ def _waits(receives: list[Piece], sends: list[Piece]) -> tuple[np.ndarray, np.nd
     return waiting, receive
 
 
-def _pieces(transfers: np.ndarray, other: str, number: int, chunk: int) -> Iterator[Piece]:
+def _chunks(transfers: np.ndarray, other: str, number: int, chunk: int) -> Iterator[Chunk]:
     for peer, first, end, add in transfers[[other, "start", "stop", "add"]].tolist():
         for start in range(first, end, chunk):
-            yield Piece(number, peer, start, min(start + chunk, end), add)
+            yield Chunk(number, peer, start, min(start + chunk, end), add)
 
 
 class Flow:
-    """An array of one dimension on which a rank's part of a plan is under way; what is to be added arrives in `scratch`.
+    """A collective in flight on a 1-D array; chunks that are to be added arrive in `scratch`.
 
     Attributes:
-        array: It becomes the sum.
-        views: What each message carries, or where it arrives.
-        needs: For how many others each message still has to wait, or, before it arrives, for itself.
-        left: How many messages are not through.
+        array: Becomes the result.
+        views: The buffer of each message.
+        needs: The unmet dependencies of each message; a receive also counts its own arrival.
+        left: The number of incomplete messages.
     """
 
-    def __init__(self, part: Part, array: np.ndarray, scratch: np.ndarray) -> None:
-        self.array, self.left = array, len(part.needs)
-        self._part, self.needs = part, list(part.needs)
+    def __init__(self, schedule: RankSchedule, array: np.ndarray, scratch: np.ndarray) -> None:
+        self.array, self.left = array, len(schedule.needs)
+        self._schedule, self.needs = schedule, list(schedule.needs)
         self.views: list[np.ndarray] = []
         used = 0
-        for piece in part.receives:
+        for message in schedule.receives:
             self.needs[len(self.views)] += 1
-            length = piece.stop - piece.start
-            self.views.append(scratch[used : used + length] if piece.add else array[piece.start : piece.stop])
-            used += length * piece.add
-        self.views += [array[piece.start : piece.stop] for piece in part.sends]
+            length = message.stop - message.start
+            self.views.append(scratch[used : used + length] if message.add else array[message.start : message.stop])
+            used += length * message.add
+        self.views += [array[message.start : message.stop] for message in schedule.sends]
 
-    def pass_through(self, place: int) -> None:
-        """Notes that a message is through; one that has arrived is added, when what comes before it has been."""
-        if place >= len(self._part.receives):
+    def complete(self, index: int) -> None:
+        """Records a completed message; a received chunk is applied once its dependencies are."""
+        if index >= len(self._schedule.receives):
             self.left -= 1
             return
-        self.needs[place] -= 1
-        if self.needs[place]:
+        self.needs[index] -= 1
+        if self.needs[index]:
             return
         self.left -= 1
-        piece = self._part.receives[place]
-        if piece.add:
-            view = self.array[piece.start : piece.stop]
-            np.add(view, self.views[place], out=view)
-        for waiting in self._part.needed_by[place]:
-            if waiting < len(self._part.receives):
-                self.pass_through(waiting)
+        message = self._schedule.receives[index]
+        if message.add:
+            view = self.array[message.start : message.stop]
+            np.add(view, self.views[index], out=view)
+        for waiting in self._schedule.needed_by[index]:
+            if waiting < len(self._schedule.receives):
+                self.complete(waiting)
             else:
                 self.needs[waiting] -= 1

@@ -1,4 +1,4 @@
-"""Measures the constants of the cost model on the ranks that are there."""
+"""Measures the constants of the cost model on the current job."""
 
 import statistics
 import time
@@ -10,6 +10,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.p2p.plan_runner import PlanRunner
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.cost import Link, Network
 from tfdist.plans.plan import Plan, transfers
 
@@ -30,14 +31,15 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     """
     control, backend = communicator
     if backend.transport is None or backend.size == 1:
-        raise ValueError(
-            "To measure needs several ranks that can exchange messages: start this with `mpirun`. Received: "
-            f"communicator={backend.name!r}, ranks={backend.size}."
+        raise InvalidArgumentError(
+            "Measuring needs several ranks with point-to-point messages: start this with `mpirun`.",
+            communicator=backend.name,
+            ranks=backend.size,
         )
     runner = PlanRunner(backend.transport)
     inside = [ranks[:2] for ranks in topology.groups if len(ranks) > 1]
-    masters = [ranks[0] for ranks in topology.groups]
-    across = list(zip(masters[::2], masters[1::2], strict=False))
+    leaders = [ranks[0] for ranks in topology.groups]
+    across = list(zip(leaders[::2], leaders[1::2], strict=False))
     links = [_measure_link(control, runner, pairs) for pairs in (inside, across) if pairs]
     array, other = np.zeros(_LONG, np.float32), np.zeros(_LONG, np.float32)
     add_s = _slowest_s(control, lambda: np.add(array, other, out=array))
@@ -66,7 +68,7 @@ def _slowest_s(control: ControlPlane, action: Callable[[], object]) -> float:
     times_s = []
     for _ in range(_REPEATS):
         control.all_gather_array(np.zeros(1, np.int64))
-        begin = time.perf_counter()
+        start_s = time.perf_counter()
         action()
-        times_s.append(time.perf_counter() - begin)
+        times_s.append(time.perf_counter() - start_s)
     return float(control.all_gather_array(np.array([statistics.median(times_s)])).max())

@@ -1,4 +1,4 @@
-"""Sums by plans."""
+"""All-reduce by plans."""
 
 import functools
 from collections.abc import Callable
@@ -9,23 +9,22 @@ from tfdist.comm.backends.p2p.flow import Flow
 from tfdist.comm.backends.p2p.plan_runner import PlanRunner
 from tfdist.plans.plan import Plan
 
-_MOST_LENGTHS = 4096
-"""How many plans are kept."""
+_MAX_CACHED_PLANS = 4096
 
 
 class PlannedAllReduce:
-    """Sums arrays over ranks, in place, each length, of elements of so many bytes, by its plan: the same on all ranks."""
+    """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all ranks."""
 
     def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
         self._runner, self.go_on = runner, runner.go_on
-        cache = functools.lru_cache(_MOST_LENGTHS)
-        self._part_for = cache(lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize))
+        cache = functools.lru_cache(_MAX_CACHED_PLANS)
+        self._schedule_for = cache(lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize))
 
     def __call__(self, array: np.ndarray) -> np.ndarray:
-        """Sums an array of one dimension in place, and returns it."""
-        self._runner.run(self._part_for(array.size, array.itemsize), array)
+        """All-reduces a 1-D array in place, and returns it."""
+        self._runner.run(self._schedule_for(array.size, array.itemsize), array)
         return array
 
     def begin(self, array: np.ndarray) -> Flow:
-        """The same, but does not wait: `go_on` has to be called until nothing of it is left."""
-        return self._runner.begin(self._part_for(array.size, array.itemsize), array)
+        """Starts an all-reduce without blocking: call `go_on` until the flow has no messages left."""
+        return self._runner.begin(self._schedule_for(array.size, array.itemsize), array)

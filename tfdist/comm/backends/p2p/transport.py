@@ -1,4 +1,4 @@
-"""Messages from one rank to another, for engines that have them."""
+"""The interface of point-to-point messages between ranks."""
 
 from __future__ import annotations
 
@@ -8,38 +8,42 @@ from typing import Any
 
 import numpy as np
 
-# Longer messages are sent in pieces of this size.
+# Longer messages are sent in chunks of this size.
 DEFAULT_CHUNK_BYTES = 2**20
 
 
 class Transport(abc.ABC):
-    """Sends and receives views of NumPy arrays, without waiting.
+    """Non-blocking sends and receives of NumPy views.
 
-    Messages between two ranks are matched in the order in which both name them. A view must not be touched before its request is
-    done.
+    Messages between two ranks match in the order in which both post them. A view must not be touched until its request completes.
     """
 
     rank: int
     size: int
 
     @abc.abstractmethod
-    def send(self, view: np.ndarray, destination: int) -> Any:
-        """Begins to send a contiguous view; returns a request."""
+    def send(self, view: np.ndarray, destination: int) -> object:
+        """Starts to send a contiguous view; returns a request."""
 
     @abc.abstractmethod
-    def receive(self, view: np.ndarray, source: int) -> Any:
-        """Begins to receive into a contiguous view of the length and dtype that was sent; returns a request."""
+    def receive(self, view: np.ndarray, source: int) -> object:
+        """Starts to receive into a contiguous view of the length and dtype that was sent; returns a request."""
 
     @abc.abstractmethod
     def among(self, groups: Sequence[Sequence[int]]) -> Transport:
-        """A transport among the ranks of one group; each rank is in one of them, and all must call this."""
+        """A transport for this rank's group among disjoint groups; all ranks must call it."""
 
     @abc.abstractmethod
     def wait_some(self, requests: list[Any]) -> list[int]:
-        """Waits until some of the requests are done; returns their places in the list. Must not be called with none left."""
+        """Waits until some requests complete, and returns their indices; at least one must be pending."""
 
     def wait_all(self, requests: list[Any]) -> None:
-        """Waits until all of them are done."""
+        """Waits until all requests complete."""
         left = len(requests)
         while left:
             left -= len(self.wait_some(requests))
+
+
+def as_bytes(array: np.ndarray) -> np.ndarray:
+    """A view of the bytes of a contiguous array."""
+    return array.reshape(-1).view(np.uint8)

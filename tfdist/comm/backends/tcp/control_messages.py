@@ -1,4 +1,4 @@
-"""Short messages between processes that do not know what the other one says next."""
+"""Control messages: length-prefixed JSON objects."""
 
 import json
 import select
@@ -7,38 +7,36 @@ import struct
 from collections.abc import Mapping
 from typing import Any
 
-Word = dict[str, Any]
-"""Plain values by name."""
+Message = dict[str, Any]
 _LENGTH = struct.Struct("!I")
 
 
-def send_word(connection: socket.socket, word: Word) -> None:
-    """Sends a word; raises `OSError` if the other one has ended, or cannot be reached."""
-    data = json.dumps(word).encode()
+def send_message(connection: socket.socket, message: Message) -> None:
+    """Sends a message; raises `OSError` if the peer has exited or is unreachable."""
+    data = json.dumps(message).encode()
     connection.sendall(_LENGTH.pack(len(data)) + data)
 
 
-def receive_word(connection: socket.socket) -> Word:
-    """Waits for a word; raises `OSError` as well."""
-    (length,) = _LENGTH.unpack(_exactly(connection, _LENGTH.size))
-    word: Word = json.loads(_exactly(connection, length))
-    return word
+def receive_message(connection: socket.socket) -> Message:
+    """Waits for a message; raises `OSError` likewise."""
+    (length,) = _LENGTH.unpack(_receive_exactly(connection, _LENGTH.size))
+    return json.loads(_receive_exactly(connection, length))
 
 
-def _exactly(connection: socket.socket, length: int) -> bytes:
+def _receive_exactly(connection: socket.socket, length: int) -> bytes:
     data = b""
     while len(data) < length:
         if not (part := connection.recv(length - len(data))):
-            raise ConnectionError("it has ended")
+            raise ConnectionError("the peer has closed the connection")
         data += part
     return data
 
 
 def readable(connections: Mapping[int, socket.socket], timeout_ms: int) -> list[int]:
-    """Whose connections have something to read, or are broken; waits for one of them."""
+    """Waits for connections that are readable or broken, and returns their ranks."""
     if not connections:
         return []
-    poll, by_number = select.poll(), {connection.fileno(): rank for rank, connection in connections.items()}
-    for number in by_number:
-        poll.register(number, select.POLLIN)
-    return [by_number[number] for number, _ in poll.poll(timeout_ms)]
+    poll, by_fd = select.poll(), {connection.fileno(): rank for rank, connection in connections.items()}
+    for fd in by_fd:
+        poll.register(fd, select.POLLIN)
+    return [by_fd[fd] for fd, _ in poll.poll(timeout_ms)]

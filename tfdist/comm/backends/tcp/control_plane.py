@@ -1,30 +1,29 @@
-"""Arrays of the host, by TCP."""
+"""The control plane over TCP."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
-from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.backends.tcp.transport import Request, TcpTransport
 from tfdist.plans.doubling import doubling
 
 
 class TcpControlPlane(ControlPlane):
-    """Each rank tells each other one what it has; sums go by `doubling`. Nothing else uses the transport at the same time."""
+    """All-gathers by direct sends and all-reduces by recursive doubling, over a dedicated transport."""
 
     def __init__(self, transport: TcpTransport) -> None:
         self._transport = transport
         transport.awake_s = AWAKE_S
-        self._awaited = dict[int, Any]()
-        self._note_ranks()
+        self._awaited = dict[int, Request]()
+        self._update_ranks()
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Reaches these ranks from now on."""
+        """Continues with these mesh ranks."""
         self._transport.connect(ranks)
-        self._note_ranks()
+        self._update_ranks()
 
-    def _note_ranks(self) -> None:
+    def _update_ranks(self) -> None:
         self.rank, self.size = self._transport.rank, self._transport.size
         self._others = [rank for rank in range(self.size) if rank != self.rank]
         self._turns = doubling(self.rank, self.size)
@@ -33,29 +32,29 @@ class TcpControlPlane(ControlPlane):
         array = np.ascontiguousarray(array)
         lengths = np.full((self.size, 1), len(array), np.int64)
         self._awaited = {rank: self._transport.receive(lengths[rank], rank) for rank in self._others}
-        leaving = [self._transport.send(part, rank) for rank in self._others for part in (lengths[self.rank], array)]
+        sends = [self._transport.send(part, rank) for rank in self._others for part in (lengths[self.rank], array)]
         self._transport.wait_all(list(self._awaited.values()))
         ends = np.cumsum(lengths)
         gathered = np.empty((int(ends[-1]), *array.shape[1:]), array.dtype)
         parts = np.split(gathered, ends[:-1])
         parts[self.rank][...] = array
-        self._transport.wait_all([*leaving, *(self._transport.receive(parts[rank], rank) for rank in self._others)])
+        self._transport.wait_all([*sends, *(self._transport.receive(parts[rank], rank) for rank in self._others)])
         return gathered
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
         total, self._awaited = array, {}
         for number, turn in enumerate(self._turns):
-            heard, requests = np.empty_like(array), []
+            received, requests = np.empty_like(array), []
             if turn.of is not None:
-                requests.append(self._transport.receive(heard, turn.of))
+                requests.append(self._transport.receive(received, turn.of))
                 if number == 0 and doubling(turn.of, self.size)[0].to == self.rank:
-                    self._awaited = {turn.of: requests[0]}  # who is awaited later may have come, and wait for another one
+                    self._awaited = {turn.of: requests[0]}  # a partner of a later round may itself be waiting, not late
             if turn.to is not None:
                 requests.append(self._transport.send(total, turn.to))
             self._transport.wait_all(requests)
             if turn.of is not None:
-                with np.errstate(all="ignore"):  # infinities and NaNs are the user's to see in the sum
-                    total = total + heard if turn.adds else heard
+                with np.errstate(all="ignore"):  # infinities and NaNs must propagate without a warning
+                    total = total + received if turn.adds else received
         return total
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""TCP connections between the ranks of a job."""
+"""A full mesh of TCP connections between the ranks of a job."""
 
 import contextlib
 import errno
@@ -17,35 +17,36 @@ from tfdist.cluster.launch import secret
 from tfdist.comm.backends.tcp.control_messages import readable
 from tfdist.comm.backends.tcp.handshake import answer, call
 from tfdist.comm.backends.tcp.ports import split_address
+from tfdist.errors import CommunicationError
 
 _log = logging.getLogger(__name__)
 
 _HELLO = struct.Struct("!8sIII")
 _MAGIC = b"tfdist 1"
-_CALL_S, _ANSWER_S = 2.0, 20.0  # a process that is busy answers late
+_CONNECT_S, _HANDSHAKE_S = 2.0, 20.0  # a busy process answers late
 _NO_FILES_LEFT = (errno.EMFILE, errno.ENFILE)
-_FILES = 2**16
+_MAX_FILES = 2**16
 
 
 class Mesh:
-    """Connects each rank with each other one, by as many connections as are asked for.
+    """Connects every pair of ranks, by any number of channels.
 
     ```
-    channel 0       carries nothing: where it breaks, a rank has died, or its host cannot be reached
+    channel 0       carries no data: it breaks when a rank has died or its host is unreachable
     channel 1, 2    one for each `open`, which all ranks call in the same order
     ```
 
-    A rank calls those before it, and a thread answers those after it, so the order in which they start does not matter.
+    A rank connects to lower ranks while a thread accepts higher ones, so ranks may start in any order.
 
     Args:
         rank: This process's rank, from 0.
-        addresses: Where each rank can be called, as host:port, by rank.
+        addresses: The host:port of each rank.
         timeout_s: How long to wait for all ranks to start.
 
     Attributes:
-        alarm: The number of a file that can be read when `look` has something to say; None if nobody is to be woken by it.
-        patience_s: How long one rank may keep the others waiting.
-        pause_s: How long it waits before it looks again who has called.
+        alarm: A file descriptor that becomes readable when `check_peers` should be called, or None.
+        patience_s: How long a straggler may keep the others waiting.
+        pause_s: The polling interval while connecting.
     """
 
     alarm: int | None = None
@@ -57,28 +58,28 @@ class Mesh:
         self._addresses = dict(enumerate(addresses))
         self._job, self._secret = zlib.crc32(" ".join(addresses).encode()), secret(os.environ).encode()
         self._next_channel = 0
-        self._came: dict[tuple[int, int], socket.socket] = {}
+        self._accepted: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
         self._failure: OSError | None = None
-        _allow_files()
+        _raise_file_limit()
         self._listener = _listen(addresses[rank])
-        threading.Thread(target=self._answer, daemon=True, name="tfdist-answer").start()
+        threading.Thread(target=self._accept_loop, daemon=True, name="tfdist-answer").start()
         self._watched: dict[int, socket.socket] = {}
         try:
-            self._watched = self._meet(timeout_s)
+            self._watched = self._rendezvous(timeout_s)
         except BaseException:
-            self.close()  # whoever tries again needs the port
+            self.close()  # a retry needs the port
             raise
 
-    def _meet(self, timeout_s: float) -> dict[int, socket.socket]:
-        """The connections by which ranks see each other end."""
+    def _rendezvous(self, timeout_s: float) -> dict[int, socket.socket]:
+        """Opens the connections that detect lost ranks."""
         return self.open(range(self.size), timeout_s)
 
     def open(self, ranks: Iterable[int], timeout_s: float = float("inf")) -> dict[int, socket.socket]:
-        """New connections to some ranks, which open theirs to this one; all other ranks open some as well.
+        """Opens the next channel to some ranks; all other ranks call it too.
 
         Raises:
-            TimeoutError: If some rank does not come in time.
+            TimeoutError: If a rank does not connect in time.
             ConnectionError: If a rank has died.
         """
         channel, wanted, end_s = self._next_channel, set(ranks) - {self.rank}, time.monotonic() + timeout_s
@@ -96,71 +97,66 @@ class Mesh:
             if self._failure is not None:
                 raise self._failure
             if time.monotonic() > end_s:
-                # Those that came and went have waited in vain as well.
-                raise TimeoutError(self._describe(sorted(wanted - seen) or missing, timeout_s))
-            self.look(missing)
+                # Ranks that connected and left again have timed out too, and are not to blame.
+                raise TimeoutError(
+                    f"All processes must start within {timeout_s:g} s (TFDIST_START_TIMEOUT_S), and firewalls must allow their "
+                    f"ports. Received by rank {self.rank}: nothing from {self.describe(wanted - seen or missing)}."
+                )
+            self.check_peers(missing)
             time.sleep(self.pause_s)
 
     def _find(self, rank: int, channel: int, found: dict[int, socket.socket]) -> None:
-        """Takes a new connection to a rank, also in place of an old one: it may have been started again meanwhile."""
-        if rank in found and _has_ended(found[rank]):
+        """Picks up a new connection to a rank, replacing an old one if the rank was restarted."""
+        if rank in found and _is_closed(found[rank]):
             del found[rank]
         if rank > self.rank:
-            connection = self._came.pop((channel, rank), None)
+            connection = self._accepted.pop((channel, rank), None)
         else:
-            connection = None if rank in found else self._call(rank, channel)
+            connection = None if rank in found else self._connect(rank, channel)
         if connection is not None:
             found[rank] = connection
             self._opened.append(connection)
 
-    def look(self, awaited: Collection[int] = ()) -> None:
-        """Finds out whether all ranks are alive; else raises `ConnectionError`, which names those that are not."""
-        if ended := readable(self._watched, 0):
-            names = ", ".join(self.name(rank) for rank in sorted(ended))
-            raise ConnectionError(f"These have ended, or cannot be reached any more: {names}.")
+    def check_peers(self, awaited: Collection[int] = ()) -> None:
+        """Raises `CommunicationError` unless all ranks are alive."""
+        if lost := readable(self._watched, 0):
+            raise CommunicationError(f"Lost {self.describe(lost)}: exited or unreachable.")
 
     def close_connections(self, connections: Iterable[socket.socket]) -> None:
-        """Ends some that `open` has made."""
+        """Closes connections that `open` has returned."""
         for connection in connections:
             connection.close()
             self._opened.remove(connection)
 
     def note_broken(self) -> None:
-        """Hears that a connection to a rank is broken."""
+        """Records that a connection to a rank is broken."""
 
     def close(self) -> None:
-        """Ends all connections."""
-        self._listener.shutdown(socket.SHUT_RDWR)  # or the thread would go on waiting
-        for connection in (self._listener, *self._opened, *self._came.values()):
+        """Closes the listener and all connections."""
+        self._listener.shutdown(socket.SHUT_RDWR)  # unblocks the accepting thread
+        for connection in (self._listener, *self._opened, *self._accepted.values()):
             connection.close()
 
-    def name(self, rank: int) -> str:
-        """A rank for a person."""
-        return f"rank {rank} at {self._addresses[rank]}"
+    def describe(self, ranks: Iterable[int]) -> str:
+        """Names ranks and their addresses, for messages."""
+        return ", ".join(f"rank {rank} at {self._addresses[rank]}" for rank in sorted(ranks))
 
-    def _describe(self, missing: Sequence[int], timeout_s: float) -> str:
-        names = ", ".join(self.name(rank) for rank in missing)
-        return (
-            f"All processes of a job must start within {timeout_s:g} s; TFDIST_START_TIMEOUT_S gives them longer. Start those that "
-            f"are missing, and let a firewall pass their ports. Received by rank {self.rank}: nothing from {names}."
-        )
-
-    def _call(self, rank: int, channel: int) -> socket.socket | None:
-        """A connection to a rank that listens; None if it does not, or answers as somebody else."""
+    def _connect(self, rank: int, channel: int) -> socket.socket | None:
+        """Connects to a rank; None if it is not listening, or fails the handshake."""
         try:
-            connection = socket.create_connection(split_address(self._addresses[rank]), timeout=_CALL_S)
+            connection = socket.create_connection(split_address(self._addresses[rank]), timeout=_CONNECT_S)
         except OSError as error:
             if error.errno in _NO_FILES_LEFT:
                 raise
             return None
         with contextlib.suppress(OSError):
-            connection.settimeout(_ANSWER_S)
+            connection.settimeout(_HANDSHAKE_S)
             if call(connection, _HELLO.pack(_MAGIC, self._job, channel, self.rank), self._secret):
-                return _prepare(connection)
+                return _configure(connection)
         connection.close()
         return None
 
-    def _answer(self) -> None:
+    def _accept_loop(self) -> None:
         while True:
             try:
                 connection, _ = self._listener.accept()
@@ -171,21 +167,21 @@ class Mesh:
                 time.sleep(self.pause_s)
                 continue
             try:
-                connection.settimeout(_CALL_S)
+                connection.settimeout(_CONNECT_S)
                 hello = connection.recv(_HELLO.size, socket.MSG_WAITALL)
                 magic, job, channel, rank = _HELLO.unpack(hello)
-                # A rank that was started again calls by numbers that were used up; it must wait for the others to be as well.
+                # A restarted rank asks for channels that are used up, and must wait until the others restart too.
                 is_known = (magic, job) == (_MAGIC, self._job) and channel >= self._next_channel
                 if is_known and answer(connection, hello, self._secret):
-                    self._came[channel, rank] = _prepare(connection)
+                    self._accepted[channel, rank] = _configure(connection)
                     continue
             except (OSError, struct.error) as error:
-                _log.debug("Somebody called who is no rank: %s", error)
+                _log.debug("Rejected a connection that is not from a rank: %s", error)
             connection.close()
 
 
 def _listen(address: str) -> socket.socket:
-    """Listens where others call: for this host only if that is where they are, else on all its interfaces."""
+    """Listens on loopback only if the address is local, else on all interfaces."""
     host, port = split_address(address)
     try:
         if host in ("localhost", "::1") or host.startswith("127."):
@@ -196,20 +192,18 @@ def _listen(address: str) -> socket.socket:
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise
-        raise OSError(
-            error.errno, f"Each process listens on a port of its own, and another program has this one. Received: {address}"
-        ) from error
+        raise OSError(error.errno, f"Another program is using this rank's port. Received: {address}") from error
 
 
-def _allow_files() -> None:
-    """Lets this process open more files than most systems do at first: each strategy has three connections to each rank."""
+def _raise_file_limit() -> None:
+    """Raises the limit on open files: each strategy has three connections to each rank."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _FILES if hard == resource.RLIM_INFINITY else min(_FILES, hard)
+    wanted = _MAX_FILES if hard == resource.RLIM_INFINITY else min(_MAX_FILES, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def _has_ended(connection: socket.socket) -> bool:
+def _is_closed(connection: socket.socket) -> bool:
     try:
         return not connection.recv(1, socket.MSG_PEEK)
     except BlockingIOError:
@@ -218,17 +212,17 @@ def _has_ended(connection: socket.socket) -> bool:
         return True
 
 
-def _prepare(connection: socket.socket) -> socket.socket:
-    """Sends at once what is short, and notices a host that is gone within 25 s."""
+def _configure(connection: socket.socket) -> socket.socket:
+    """Disables Nagle's algorithm, and detects a lost host within 25 s by keepalive."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    set_options(connection, TCP_KEEPIDLE=5, TCP_KEEPINTVL=5, TCP_KEEPCNT=4)  # seconds, and how many questions
+    set_options(connection, TCP_KEEPIDLE=5, TCP_KEEPINTVL=5, TCP_KEEPCNT=4)  # seconds, and a number of probes
     return connection
 
 
 def set_options(connection: socket.socket, **options: int) -> None:
-    """Sets those options of TCP that this system has."""
+    """Sets the TCP options that this system supports."""
     for name, value in options.items():
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

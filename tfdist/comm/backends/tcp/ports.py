@@ -1,4 +1,4 @@
-"""Ports on which ranks can be called."""
+"""Port selection and address exchange."""
 
 import random
 import socket
@@ -9,7 +9,7 @@ from tfdist.cluster.slurm import PORTS
 
 
 def free_ports(count: int) -> list[int]:
-    """Some ports that nobody uses on this machine, at random, so that they are hopefully free on others too."""
+    """Ports that are free on this machine, chosen at random so that they are likely free on others too."""
     found: list[int] = []
     for port in random.SystemRandom().sample(PORTS, len(PORTS)):
         if len(found) == count:
@@ -23,12 +23,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def find_addresses(allgather: Callable[[Any], list[Any]], own_host: str = "") -> tuple[str, ...]:
-    """Where processes can call each other that reach each other already, by rank.
-
-    Args:
-        allgather: Gives what each of them has passed to it, by rank.
-        own_host: Where others reach this host. Defaults to its name.
-    """
+    """Agrees on each rank's host:port through another library's `allgather`; `own_host` overrides this host's name."""
     names = allgather(socket.gethostname())
     ports = allgather(free_ports(names.count(socket.gethostname())))
     # The first rank of a host chooses for all that are there, or two might choose the same.
@@ -38,7 +33,7 @@ def find_addresses(allgather: Callable[[Any], list[Any]], own_host: str = "") ->
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port.
+    """Splits an address into host and port.
 
     Example:
         >>> split_address("[::1]:2222")

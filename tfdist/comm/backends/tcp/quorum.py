@@ -1,4 +1,4 @@
-"""Which part of a job goes on when its network is cut."""
+"""Quorum: which side of a network partition continues."""
 
 import socket
 import time
@@ -6,43 +6,38 @@ from collections.abc import Collection
 
 from tfdist.comm.backends.tcp.ports import split_address
 
-_CALLS, _PAUSE_S, _PATIENCE_S = 3, 0.02, 1.0
+_ATTEMPTS, _PAUSE_S, _TIMEOUT_S = 3, 0.02, 1.0
 
 
-class LeftOutError(RuntimeError):
-    """The other ranks go on without this one; it must not train on by itself."""
+class EvictedError(RuntimeError):
+    """The other ranks continue without this one, which must not train on alone."""
 
 
-def check_reach(found: Collection[int], lost: Collection[int]) -> None:
-    """Lets the larger part go on, or, of equal ones, that with the lowest rank.
+def check_quorum(reachable: Collection[int], lost: Collection[int]) -> None:
+    """Raises `EvictedError` unless `reachable` is the larger side or, of equal sides, has the lowest rank.
 
-    Args:
-        found: The ranks that reach each other.
-        lost: Those that they cannot reach, though nothing says that these have ended.
-
-    Raises:
-        LeftOutError: If the others are the part that goes on.
+    The `lost` ranks are those that are unreachable but not known to have exited.
     """
-    if (len(found), -min(found)) < (len(lost), -min(lost, default=0)):
-        names = [", ".join(map(str, sorted(ranks))) for ranks in (found, lost)]
-        raise LeftOutError(
-            f"The larger part of a job goes on; this is the other. Received: rank {names[0]}, which cannot reach rank {names[1]}."
+    if (len(reachable), -min(reachable)) < (len(lost), -min(lost, default=0)):
+        names = [", ".join(map(str, sorted(ranks))) for ranks in (reachable, lost)]
+        raise EvictedError(
+            f"The network is partitioned, and this side has no quorum: rank {names[0]} cannot reach rank {names[1]}."
         )
 
 
 def has_ended(address: str) -> bool:
-    """Whether the process that listened at an address has ended, for which its host must answer.
+    """Whether the process that listened at an address has exited, which only a refusal by its host proves.
 
-    That a connection is broken does not say so: after a network was cut, those that live reset each other's as well.
+    A broken connection does not: after a network partition, living ranks reset each other's connections too.
     """
-    for _ in range(_CALLS):
+    for _ in range(_ATTEMPTS):
         try:
-            socket.create_connection(split_address(address), _PATIENCE_S).close()
+            socket.create_connection(split_address(address), _TIMEOUT_S).close()
         except ConnectionRefusedError:
             return True
         except ConnectionResetError:
             pass  # the listener closed during the handshake, so the next attempt is refused
         except OSError:
             return False
-        time.sleep(_PAUSE_S)  # who ends closes its connections before it listens no more
+        time.sleep(_PAUSE_S)  # an exiting process closes its connections before its listener
     return False

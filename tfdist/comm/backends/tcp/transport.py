@@ -1,4 +1,4 @@
-"""Messages by TCP."""
+"""Point-to-point messages over TCP."""
 
 from __future__ import annotations
 
@@ -11,33 +11,30 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.errors import CommunicationError
 
-_LOOK_AFTER_MS = 1000
+_CHECK_INTERVAL_MS = 1000
 
 
 class TcpTransport(Transport):
-    """Point-to-point messages on connections of their own; used by one thread at a time.
+    """Point-to-point messages on dedicated connections; used by one thread at a time.
 
     Args:
-        mesh: Connects the ranks; all of them make a transport at the same time.
-        ranks: The ranks to reach, this one among them. Defaults to all.
-
-    Attributes:
-        awake_s: How long to look again for what comes, after others have had the core, before this thread sleeps: to wake up takes
-            as long as a short message.
+        mesh: Connects the ranks, all of which create a transport at the same time.
+        ranks: The ranks to connect, including this one. Defaults to all.
     """
 
-    awake_s = 0.0
+    awake_s = 0.0  # how long to poll before sleeping, since waking up takes as long as a short message
 
     def __init__(self, mesh: Mesh, ranks: Sequence[int] | None = None) -> None:
-        self._mesh, self._got_on_s = mesh, 0.0
+        self._mesh, self._progress_s = mesh, 0.0
         self._links: dict[int, _Link] = {}
         self.connect(range(mesh.size) if ranks is None else ranks)
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Reaches these ranks from now on, by new connections; what was under way is lost."""
+        """Continues with these mesh ranks on new connections; messages in flight are lost."""
         self._mesh.close_connections(link.connection for link in self._links.values())
         self._links = {}
         self._ranks = list(ranks)
@@ -58,61 +55,61 @@ class TcpTransport(Transport):
 
     def among(self, groups: Sequence[Sequence[int]]) -> TcpTransport:
         mine = next(group for group in groups if self.rank in group)
-        return TcpTransport(self._mesh, [self._ranks[place] for place in mine])
+        return TcpTransport(self._mesh, [self._ranks[index] for index in mine])
 
     def wait_some(self, requests: list[Request | None]) -> list[int]:
-        self._got_on_s = time.monotonic()
+        self._progress_s = time.monotonic()
         while True:
             if done := [index for index, request in enumerate(requests) if request is not None and not request.left]:
                 for index in done:
                     requests[index] = None
                 return done
-            self._move()
+            self._progress()
 
-    def _move(self) -> None:
-        """Waits until some connection can go on, and lets it."""
-        poll, by_number = select.poll(), {}
+    def _progress(self) -> None:
+        """Waits until some connection is ready, and transfers what it can."""
+        poll, by_fd = select.poll(), {}
         for link in self._links.values():
             if events := select.POLLOUT * bool(link.outgoing) | select.POLLIN * bool(link.incoming):
                 poll.register(link.connection, events)
-                by_number[link.connection.fileno()] = link
+                by_fd[link.connection.fileno()] = link
         if self._mesh.alarm is not None:
             poll.register(self._mesh.alarm, select.POLLIN)
-        # What has arrived is read first: who has sent all that is wanted may end.
-        ready = [(number, events) for number, events in self._wait_for(poll) if number != self._mesh.alarm]
+        # Pending data comes before the liveness check: a peer that has sent everything may exit.
+        ready = [(fd, events) for fd, events in self._wait_for(poll) if fd != self._mesh.alarm]
         now_s = time.monotonic()
         if ready:
-            self._got_on_s = now_s
+            self._progress_s = now_s
         else:
-            self._mesh.look()
-            if now_s - self._got_on_s > self._mesh.patience_s:
+            self._mesh.check_peers()
+            if now_s - self._progress_s > self._mesh.patience_s:
                 self._mesh.note_broken()
                 raise ConnectionError("A rank has kept the others waiting for too long.")
-        for number, events in ready:
+        for fd, events in ready:
             if events & ~select.POLLOUT:
-                by_number[number].receive()
+                by_fd[fd].receive()
             if events & select.POLLOUT:
-                by_number[number].send()
+                by_fd[fd].send()
 
     def _wait_for(self, poll: select.poll) -> list[tuple[int, int]]:
-        while time.monotonic() - self._got_on_s < self.awake_s:
+        while time.monotonic() - self._progress_s < self.awake_s:
             if found := poll.poll(0):
                 return found
             os.sched_yield()
-        return poll.poll(_LOOK_AFTER_MS)
+        return poll.poll(_CHECK_INTERVAL_MS)
 
 
 class Request:
-    """A message under way: what of it is left."""
+    """A message in flight; `left` holds the bytes that remain."""
 
     __slots__ = ("left",)
 
     def __init__(self, view: np.ndarray) -> None:
-        self.left = view.reshape(-1).view(np.uint8).data
+        self.left = as_bytes(view).data
 
 
 class _Link:
-    """One connection, and what waits for it."""
+    """One connection and its queues of requests."""
 
     def __init__(self, mesh: Mesh, rank: int, connection: socket.socket) -> None:
         self._mesh, self._rank, self.connection = mesh, rank, connection
@@ -121,16 +118,16 @@ class _Link:
 
     def send(self) -> None:
         """Sends as much as the connection takes now."""
-        while self.outgoing and self._finish(self.outgoing, self.connection.send):
+        while self.outgoing and self._transfer(self.outgoing, self.connection.send):
             pass
 
     def receive(self) -> None:
-        """Receives what is there, up to the end of a message, which somebody may wait for."""
+        """Receives what is available, up to the end of one message, for which the caller may be waiting."""
         if self.incoming:
-            self._finish(self.incoming, self.connection.recv_into)
+            self._transfer(self.incoming, self.connection.recv_into)
 
-    def _finish(self, waiting: collections.deque[Request], move: Callable[[memoryview], int]) -> bool:
-        """Moves what can be moved now of the first message that waits; returns whether it is through."""
+    def _transfer(self, waiting: collections.deque[Request], move: Callable[[memoryview], int]) -> bool:
+        """Advances the first request without blocking; returns whether it is complete."""
         request = waiting[0]
         while request.left:
             try:
@@ -140,11 +137,11 @@ class _Link:
             except OSError as error:
                 raise self._broken(str(error)) from error
             if not moved:
-                raise self._broken("it has ended")
+                raise self._broken("the peer has closed it")
             request.left = request.left[moved:]
         waiting.popleft()
         return True
 
     def _broken(self, reason: str) -> ConnectionError:
         self._mesh.note_broken()
-        return ConnectionError(f"The connection to {self._mesh.name(self._rank)} is broken: {reason}.")
+        return CommunicationError(f"The connection to {self._mesh.describe([self._rank])} is broken: {reason}.")
