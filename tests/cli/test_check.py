@@ -1,5 +1,6 @@
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,8 +12,8 @@ from tests.cli.test_findings import answer, facts
 from tests.harness import launch_environ, skip_unless_installed
 from tfdist.cli import check as check_module
 from tfdist.cli.app import app
-from tfdist.cli.facts import Facts, read_answer, read_packages, Trial, try_launcher
-from tfdist.cli.probe import MARK, probe, read_interfaces
+from tfdist.cli.facts import Facts, read_packages, read_result, Trial, try_launcher
+from tfdist.cli.probe import probe, read_interfaces, RESULT_PREFIX
 from tfdist.cli.start import Job
 from tfdist.cluster.launch import KEY
 from tfdist.comm.backends.communicator import create_communicator
@@ -26,35 +27,35 @@ def clean_environ(monkeypatch, tmp_path):
             monkeypatch.delenv(name)
 
 
-@pytest.mark.parametrize(("launcher", "engine"), [("mpirun", "mpi"), ("horovodrun", "horovod")])
-def test_each_engine_is_tried(launcher, engine, clean_environ):
-    skip_unless_installed(engine)
+@pytest.mark.parametrize(("launcher", "backend"), [("mpirun", "mpi"), ("horovodrun", "horovod")])
+def test_each_backend_is_tried(launcher, backend, clean_environ):
+    skip_unless_installed(backend)
     trial = try_launcher(launcher, Job(2, (), ("-m", "tfdist.cli.probe")), 120)
     assert not trial.error
-    assert (trial.found["engine"], trial.found["ranks"], trial.found["sum_is_right"]) == (engine, 2, True)
+    assert (trial.found["engine"], trial.found["ranks"], trial.found["sum_is_right"]) == (backend, 2, True)
     assert trial.found["bytes_per_s"] == pytest.approx(trial.found["sum_bytes"] / trial.found["sum_s"])
     assert trial.found["sums_by"].startswith(("Open MPI", "Gloo"))
 
 
 @pytest.mark.parametrize(
-    ("words", "timeout_s", "error"),
+    ("argv", "timeout_s", "error"),
     [
         (("-c", "import nothing_of_this_name"), 60, "ModuleNotFoundError: No module named 'nothing_of_this_name'"),
-        (("-c", "import time; time.sleep(60)"), 2, "did not end within 2 s"),
+        (("-c", "import time; time.sleep(60)"), 2, "after 2 s"),
         (("-c", "print('no answer')"), 60, "no answer"),
     ],
 )
-def test_a_trial_that_fails_says_why(words, timeout_s, error, clean_environ):
+def test_a_failed_trial_reports_its_error(argv, timeout_s, error, clean_environ):
     skip_unless_installed("mpi")
-    assert error in try_launcher("mpirun", Job(2, (), words), timeout_s).error
+    assert error in try_launcher("mpirun", Job(2, (), argv), timeout_s).error
 
 
 @pytest.mark.parametrize(("launcher", "is_given"), [("horovodrun", False), ("mpirun", True)])
-def test_nobody_on_a_host_reads_the_key(launcher, is_given, monkeypatch):
-    """horovodrun writes all variables into the words of a command."""
+def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
+    """horovodrun writes all variables into a command line."""
     given = []
 
-    def start(words, env, **_):
+    def start(argv, env, **_):
         given.append(KEY in env)
         raise InterruptedError
 
@@ -70,7 +71,7 @@ def test_one_rank_alone():
     assert (found["ranks"], found["sum_is_right"], found["sums_by"], found["bytes_per_s"]) == (1, True, "nothing", 0)
 
 
-def test_a_sum_that_is_wrong_is_noticed(monkeypatch):
+def test_a_wrong_all_reduce_is_detected(monkeypatch):
     communicator = create_communicator("local")
     monkeypatch.setattr(communicator.backend, "all_reduce", lambda tensors, name: [tensor + 1e-3 for tensor in tensors])
     assert not probe(communicator)["sum_is_right"]
@@ -80,18 +81,18 @@ def test_a_host_whose_name_has_no_address(tmp_path):
     """In a namespace with a name of its own; Gloo would end with SIGSEGV there."""
     skip_unless_installed("horovod")
     if os.geteuid() != 0 or shutil.which("unshare") is None:
-        pytest.skip("a host name of one's own needs root and unshare")
+        pytest.skip("a private host name needs root and unshare")
     program = "from tfdist.comm.backends.horovod.backend import connect; connect(None)"
-    words = ["unshare", "--uts", "sh", "-c", 'hostname no-such-name; exec "$@"', "sh", sys.executable, "-c", program]
+    argv = ["unshare", "--uts", "sh", "-c", 'hostname no-such-name; exec "$@"', "sh", sys.executable, "-c", program]
     environ = launch_environ(tmp_path) | {"HOROVOD_CONTROLLER": "gloo"}
-    result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=100, check=False)
+    result = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 1
-    assert "RuntimeError: Gloo finds other ranks by the address of the host's own name, which has none" in result.stderr
+    assert re.search("Error: .*Gloo.*/etc/hosts.*no-such-name", result.stderr), result.stderr
 
 
-def test_the_answer_is_found_among_other_output():
-    assert read_answer(f'warning\n[0]<stdout>: {MARK}{{"ranks": 2}}\nbye') == {"ranks": 2}
-    assert read_answer("nothing") is None
+def test_the_result_is_found_among_other_output():
+    assert read_result(f'warning\n[0]<stdout>: {RESULT_PREFIX}{{"ranks": 2}}\nbye') == {"ranks": 2}
+    assert read_result("nothing") is None
 
 
 def test_interfaces(tmp_path):
@@ -118,12 +119,12 @@ def test_packages_are_found_under_the_name_of_any_wheel():
     assert Facts("3.11", packages, {}).has("tensorflow", "2.")
 
 
-def show(monkeypatch, these, *words):
-    monkeypatch.setattr(check_module, "collect", lambda *_: these)
-    return CliRunner(env={"COLUMNS": "200"}).invoke(app, ["check", *words])
+def show(monkeypatch, collected, *argv):
+    monkeypatch.setattr(check_module, "collect", lambda *_: collected)
+    return CliRunner(env={"COLUMNS": "200"}).invoke(app, ["check", *argv])
 
 
-def test_one_screen(monkeypatch):
+def test_the_report_fits_on_one_screen(monkeypatch):
     result = show(monkeypatch, facts(trials=(Trial("mpirun", 1.0, full_answer()),)))
     assert result.exit_code == 1  # Horovod is installed, and was not tried
     assert len(result.output.splitlines()) <= 24
@@ -131,7 +132,7 @@ def test_one_screen(monkeypatch):
         "stack",
         "current: Python 3.11.7",
         "eth0 MTU 1500 1 Gbit/s",
-        "the sum of 2 ranks on a, b is right",
+        "2 ranks on a, b is correct",
         "failure",
         "note",
     ):
@@ -142,7 +143,7 @@ def full_answer():
     return answer("Open MPI", {"a": [], "b": []}) | {"ranks": 2, "sum_bytes": 8e6, "sum_s": 0.01}
 
 
-def test_json_and_the_code(monkeypatch):
+def test_json_and_the_exit_code(monkeypatch):
     good = facts(trials=(Trial("mpirun", 1.0, full_answer()), Trial("horovodrun", 1.0, full_answer())))
     result = show(monkeypatch, good, "--json")
     assert result.exit_code == 0

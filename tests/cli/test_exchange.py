@@ -4,7 +4,7 @@ from tfdist.comm.backends.communicator import create_communicator
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_all_ranks_find_the_same():
+def test_all_ranks_measure_the_same_exchange_time():
     found_s = measure_exchange(0.005)
     assert 0 <= found_s < 1
     assert create_communicator().control.broadcast_bytes(str(found_s).encode()) == str(found_s).encode()

@@ -30,12 +30,12 @@ def without(package):
     return {name: version for name, version in CURRENT.items() if name != package}
 
 
-def listed(these, level):
-    return [f"{finding.what} {finding.remedy}" for finding in find(these) if finding.level == level]
+def listed(collected, level):
+    return [f"{finding.what} {finding.remedy}" for finding in find(collected) if finding.level == level]
 
 
 @pytest.mark.parametrize("packages", [CURRENT, ADDONS])
-def test_what_is_well_has_no_problem(packages):
+def test_a_healthy_machine_has_only_notes(packages):
     assert {finding.level for finding in find(facts(packages=packages))} == {"note"}
 
 
@@ -68,16 +68,20 @@ TWO_HOSTS = {"hosts": ("a", "b")}
         ({"packages": without("horovod"), **trials(MPI)}, "note", "horovod is not installed.*horovod_wheel.sh"),
         ({"packages": without("mpi4py"), **trials(None, answer("Gloo"))}, "note", "mpi4py is not installed.*mpi4py>=4.1"),
         ({"packages": {"tensorflow": "2.21.0", "keras": "3.15.1"}, "trials": ()}, "warning", "mpi4py is not installed"),
-        ({"trials": ()}, "failure", "horovod is installed, and its launcher horovodrun is not"),
+        ({"trials": ()}, "failure", "horovod is installed, but its launcher horovodrun is not"),
         (
             {"trials": (Trial("mpirun", error="Error: boom"),)},
             "failure",
-            "could not sum here: Error: boom.*-np 2 -m",
+            "could not all-reduce here: Error: boom.*-np 2 -m",
         ),
-        ({"trials": (Trial("mpirun", error="x"),), **TWO_HOSTS}, "failure", "could not sum on a, b: x.*-H a,b -m tfdist.cli.probe"),
-        (trials(answer("Open MPI v5.0.11", right=False)), "failure", "mpirun sums wrongly.*mpi4py"),
+        (
+            {"trials": (Trial("mpirun", error="x"),), **TWO_HOSTS},
+            "failure",
+            "could not all-reduce on a, b: x.*-H a,b -m tfdist.cli.probe",
+        ),
+        (trials(answer("Open MPI v5.0.11", right=False)), "failure", "mpirun gives a wrong result.*mpi4py"),
         ({"devices": ("GPU:0",)}, "warning", "without NCCL.*HOROVOD_GPU_OPERATIONS=NCCL pip install"),
-        ({"name_resolves": False}, "failure", "no address, and Gloo.*/etc/hosts"),
+        ({"name_resolves": False}, "failure", "address, which Gloo.*/etc/hosts"),
         ({"shared_bytes": 64 * 2**20}, "warning", "/dev/shm has 64 MiB.*--shm-size"),
         ({"programs": {"ssh": None}, **TWO_HOSTS}, "failure", "no ssh.*openssh-client"),
         (TWO_HOSTS, "warning", "2 hosts have 1 names.*hostnamectl"),
@@ -89,10 +93,10 @@ TWO_HOSTS = {"hosts": ("a", "b")}
         (
             {**TWO_HOSTS, **trials(answer("Gloo", {"a": [link()], "b": [link()]}, bytes_per_s=1e8))},
             "note",
-            'go 800 Mbit/s.*compression="bf16"',
+            'is 800 Mbit/s.*compression="bf16"',
         ),
-        ({}, "note", "DistributedOptimizer trains without summing"),
-        ({}, "note", "Gloo sums halves slowly.*--launcher mpirun"),
+        ({}, "note", "DistributedOptimizer does not all-reduce"),
+        ({}, "note", "Gloo.*16-bit floats slowly.*--launcher mpirun"),
         ({}, "note", "jit_compile=True.*jit_compile=False"),
     ],
 )
@@ -111,7 +115,7 @@ def test_each_problem_has_its_remedy(changes, level, expected):
         (trials(answer("Gloo", bytes_per_s=1e6)), "Mbit/s"),
     ],
 )
-def test_what_is_no_problem_is_not_listed(changes, unexpected):
+def test_no_false_findings(changes, unexpected):
     assert not [finding for finding in find(facts(**changes)) if unexpected in finding.what]
 
 

@@ -1,4 +1,4 @@
-"""One log of a job: pure."""
+"""The filtering of a job's output, without processes."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def shown(launcher, *pieces):
         ("horovodrun", ["[0]<stderr>:a\nTraceback (most recent call last):\nRuntimeError: Horovod detected\n"], "a\n"),
     ],
 )
-def test_what_is_shown(launcher, pieces, text):
+def test_filtering(launcher, pieces, text):
     assert shown(launcher, *pieces)[0] == text
 
 
@@ -34,18 +34,18 @@ def test_a_line_is_shown_before_it_ends():
     assert Output("mpirun").take("Epoch 1 ") == "Epoch 1 "
 
 
-def test_the_launcher_s_own_words_are_kept():
-    assert "".join(shown("mpirun", BOX)[1].own_words) == BOX
-    assert shown("horovodrun", "Traceback (most recent call last):\n", "x\n")[1].own_words[1:] == ["x\n"]
+def test_the_launchers_messages_are_recorded():
+    assert "".join(shown("mpirun", BOX)[1].launcher_lines) == BOX
+    assert shown("horovodrun", "Traceback (most recent call last):\n", "x\n")[1].launcher_lines[1:] == ["x\n"]
 
 
 @pytest.mark.parametrize("launcher", ["mpirun", "horovodrun"])
-def test_failures_come_through_whatever_stands_between(launcher):
-    said = encode_failure(1, "b", 1, ["Traceback:", "ValueError: no", ""]).decode()
+def test_failure_reports_survive_any_chunking(launcher):
+    report = encode_failure(1, "b", 1, ["Traceback:", "ValueError: no", ""]).decode()
     if launcher == "horovodrun":
-        said = "".join(f"[1]<stderr>:{line}\n" for line in said.splitlines())
-    for cut in range(1, len(said)):
-        text, output = shown(launcher, said[:cut], said[cut:])
+        report = "".join(f"[1]<stderr>:{line}\n" for line in report.splitlines())
+    for cut in range(1, len(report)):
+        text, output = shown(launcher, report[:cut], report[cut:])
         assert text == ""
         assert output.failures == {1: ["b ended with code 1", "Traceback:", "ValueError: no"]}
 
@@ -56,7 +56,7 @@ def test_a_failure_within_a_line_of_rank_0():
     assert output.failures == {1: ["b was killed by SIGKILL"]}
 
 
-def test_ranks_that_failed_for_the_same_reason_are_told_once():
+def test_identical_failures_are_reported_once():
     failures = {
         0: ["a ended with code 1"],
         1: ["b ended with code 1", "Traceback", "ValueError: no", "a line of TensorFlow's"],
@@ -69,9 +69,9 @@ def test_ranks_that_failed_for_the_same_reason_are_told_once():
     assert summarize(failures, "Traceback\nValueError: no\nEpoch 1\n") == (
         "Rank 0 on a ended with code 1.\n"
         "Rank 1 on b ended with code 1, for the same reason.\n"
-        "Rank 2 on b was killed by SIGSEGV. It said last:\n    Fatal\n"
+        "Rank 2 on b was killed by SIGSEGV. Its last output:\n    Fatal\n"
         "Rank 3 on b was killed by SIGSEGV, for the same reason.\n"
         "Rank 4 on b was killed by SIGKILL.\n"
-        "Rank 5 on b ended with code 1. It said last:\n    ValueError: by LAUNCHER_RANK=5\n"
+        "Rank 5 on b ended with code 1. Its last output:\n    ValueError: by LAUNCHER_RANK=5\n"
         "Rank 6 on b ended with code 1, for the same reason.\n"
     )

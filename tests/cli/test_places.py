@@ -1,11 +1,11 @@
-"""Where more processes may start."""
+"""Host cooldown and discovery."""
 
 import pytest
 
 from tfdist.cli.places import discover, first_hosts, Places, REST_S
 
 
-def test_a_host_rests_after_a_failure_each_time_twice_as_long():
+def test_the_cooldown_doubles_with_each_failure():
     places = Places({"a": 2, "b": 1})
     assert places.next([], 0) == "a"
     assert places.next(["a", "a"], 0) == "b"
@@ -18,8 +18,8 @@ def test_a_host_rests_after_a_failure_each_time_twice_as_long():
     assert places.next(["b"], 100 + 2 * REST_S) == "a"
 
 
-def test_hosts_are_those_that_a_script_prints_now(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("tfdist.cli.places._PATIENCE_S", 0.5)
+def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("tfdist.cli.places._TIMEOUT_S", 0.5)
     script = tmp_path / "hosts.sh"
     script.touch(0o755)
     for text, found in {
@@ -31,12 +31,12 @@ def test_hosts_are_those_that_a_script_prints_now(tmp_path, caplog, monkeypatch)
         script.write_text(f"#!/bin/sh\n{text}\n")
         assert discover(str(script), {"c": 3}) == found
     assert len(caplog.messages) == 3
-    assert all(f"since {script} tells none" in message for message in caplog.messages)
+    assert all(str(script) in message for message in caplog.messages)
     assert discover("/no/such", {"c": 3}) == {"c": 3}
 
 
 @pytest.mark.parametrize(
-    ("text", "processes", "least", "found"),
+    ("text", "processes", "min_processes", "found"),
     [
         ("echo a:4; echo b:4", 4, 2, (("a:4", "b:4"), 4)),
         ("echo a:4; echo b:4", 0, 1, (("a:4", "b:4"), 6)),  # --max-np
@@ -45,8 +45,8 @@ def test_hosts_are_those_that_a_script_prints_now(tmp_path, caplog, monkeypatch)
         ("exit 3", 4, 2, ((), 4)),  # on this machine
     ],
 )
-def test_the_first_processes_start_where_a_script_says(tmp_path, text, processes, least, found):
+def test_the_first_workers_start_on_discovered_hosts(tmp_path, text, processes, min_processes, found):
     script = tmp_path / "hosts.sh"
     script.touch(0o755)
     script.write_text(f"#!/bin/sh\n{text}\n")
-    assert first_hosts(str(script), processes, least, most=6) == found
+    assert first_hosts(str(script), processes, min_processes, max_processes=6) == found

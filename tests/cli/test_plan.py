@@ -25,8 +25,8 @@ def files(tmp_path):
     return tmp_path
 
 
-def run(*words):
-    return CliRunner().invoke(app, [str(word) for word in words])
+def run(*argv):
+    return CliRunner().invoke(app, [str(argument) for argument in argv])
 
 
 def test_a_table(files):
@@ -36,9 +36,9 @@ def test_a_table(files):
     assert "across hosts: 100 us, 100 MB/s" in result.output
 
 
-def test_json_and_a_picture(files):
-    words = ["--network", files / "network.json", "--max-devices", 64, "--json", "--plot", files / "plan.png"]
-    result = run("plan", files / "model.json", *words, "--save-network", files / "again.json")
+def test_json_and_a_plot(files):
+    argv = ["--network", files / "network.json", "--max-devices", 64, "--json", "--plot", files / "plan.png"]
+    result = run("plan", files / "model.json", *argv, "--save-network", files / "again.json")
     assert result.exit_code == 0, result.output
     found = json.loads(result.output)
     assert list(found["predicted_s"]) == ["2", "4", "8", "16", "32", "64"]
@@ -48,30 +48,30 @@ def test_json_and_a_picture(files):
     assert json.loads((files / "again.json").read_text())["across"] == NETWORK["across"]
 
 
-def test_what_failures_cost(files):
-    words = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 64, "--mtbf-h", 1000]
-    said = " ".join(run(*words).output.split())
-    assert "ranks" in said
-    assert "16 │ 0.38 │ 35.2 min │ 1 %" in said
-    restarts = json.loads(run(*words, "--json").output)["restarts"]
+def test_the_cost_of_failures(files):
+    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 64, "--mtbf-h", 1000]
+    text = " ".join(run(*argv).output.split())
+    assert "ranks" in text
+    assert "16 │ 0.38 │ 35.2 min │ 1 %" in text
+    restarts = json.loads(run(*argv, "--json").output)["restarts"]
     assert list(restarts) == ["4", "16", "64"]
 
 
-def test_what_it_brings_to_exchange_less_often(files):
-    words = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--sync", "--step-s", 0.04]
-    said = " ".join(run(*words, "--spread-s", 0).output.split())
-    assert "LocalSGD(8)" in said
-    found = json.loads(run(*words, "--json").output)["sync"]["4"]
+def test_sync_policies(files):
+    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--sync", "--step-s", 0.04]
+    text = " ".join(run(*argv, "--spread-s", 0).output.split())
+    assert "LocalSGD(8)" in text
+    found = json.loads(run(*argv, "--json").output)["sync"]["4"]
     assert found["every step"]["sent_bytes"] == 50 * found["DiLoCo(50)"]["sent_bytes"] == 2 * 8_004_400 * 3 / 4
     assert found["DiLoCo(50)"]["step_s"] < found["every step"]["step_s"]
 
 
 def test_advice(files):
-    words = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
-    said = " ".join(run(*words, "--step-s", 10).output.split())
-    assert "Best: leave it as it is, 1" in said
-    assert "Nothing fits into this memory" in " ".join(run(*words, "--memory-gb", 0.001).output.split())
-    printed = json.loads(run(*words, "--step-s", 0.001, "--devices-per-host", 1, "--json").output)
+    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
+    text = " ".join(run(*argv, "--step-s", 10).output.split())
+    assert "Best: the default settings, 1" in text
+    assert "Nothing fits into this memory" in " ".join(run(*argv, "--memory-gb", 0.001).output.split())
+    printed = json.loads(run(*argv, "--step-s", 0.001, "--devices-per-host", 1, "--json").output)
     assert any(remark.startswith("Best: tfdist.distribute(sync=") for remark in printed["said"])
     found = printed["advice"]
     assert found["advised"].startswith("sync=tfdist.sync.")
@@ -81,60 +81,60 @@ def test_advice(files):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
-        (["NoModel", "--network", "network.json"], "with sizes in bytes. Received: 'NoModel'."),
-        (["resnet5", "--network", "network.json"], "near it: ResNet50"),
-        (["missing.keras", "--network", "network.json"], "There is no such file. Received: missing.keras"),
-        (["missing.json", "--network", "network.json"], "There is no such file. Received: missing.json"),
-        (["network.json", "--network", "network.json"], "must be a list of the gradients' sizes"),
-        (["none.json", "--network", "network.json"], "none.json (it has none)"),
-        (["model.txt"], "with sizes in bytes. Received: 'model.txt'."),
-        (["model.json", "--hosts", "4"], "Without --advise, these change nothing. Received: --hosts."),
+        (["NoModel", "--network", "network.json"], "with sizes in bytes. Received: model='NoModel'."),
+        (["resnet5", "--network", "network.json"], "Did you mean ResNet50"),
+        (["missing.keras", "--network", "network.json"], "There is no such file. Received: model='missing.keras'"),
+        (["missing.json", "--network", "network.json"], "There is no such file. Received: model='missing.json'"),
+        (["network.json", "--network", "network.json"], "). Received: model='network.json'"),
+        (["none.json", "--network", "network.json"], "(it is empty). Received: model='none.json'"),
+        (["model.txt"], "with sizes in bytes. Received: model='model.txt'."),
+        (["model.json", "--hosts", "4"], "--advise. Received: options=['--hosts']"),
         (["broken.keras", "--network", "network.json"], "Keras cannot load this model"),
-        (["model.json", "--network", "missing.json"], "--save-network writes one. Received: --network missing.json"),
-        (["model.json", "--network", "model.json"], "A network has inside and across"),
-        (["model.json", "--network", "broken.keras"], "--network takes a file that --save-network has written"),
+        (["model.json", "--network", "missing.json"], "--save-network writes one. Received: network='missing.json'"),
+        (["model.json", "--network", "model.json"], "Received: network=[4000, 8000000, 400]"),
+        (["model.json", "--network", "broken.keras"], "). Received: network='broken.keras'"),
         (["model.json", "--devices-per-host", "100000"], "should be less than or equal to 4096"),
     ],
 )
-def test_errors(files, monkeypatch, words, message):
+def test_errors(files, monkeypatch, argv, message):
     monkeypatch.chdir(files)
     (files / "broken.keras").write_text("no model")
     (files / "none.json").write_text("[]")
-    result = run("plan", *words)
+    result = run("plan", *argv)
     assert result.exit_code == 2
     assert message in " ".join(result.output.replace("│", " ").split())
 
 
-def test_one_process_has_a_table_too_and_says_what_is_assumed(files):
+def test_a_single_process_reports_its_assumed_network(files):
     result = run("plan", files / "model.json", "--max-devices", 16, "--gbit-per-s", 1)
     assert result.exit_code == 0, result.output
-    said = " ".join(result.output.split())
-    assert "across hosts: 50 us, 125 MB/s" in said
-    assert "No network was measured: 1 Gbit/s between hosts is assumed." in said
+    text = " ".join(result.output.split())
+    assert "across hosts: 50 us, 125 MB/s" in text
+    assert "No network was measured: 1 Gbit/s between hosts is assumed." in text
 
 
 def test_layouts_of_pipelines(files):
     import keras
 
     keras.Sequential([keras.Input((8,)), *(keras.layers.Dense(8) for _ in range(4))]).save(files / "model.keras")
-    words = ["--network", files / "network.json", "--pipeline", "--batch-size", 64, "--devices-per-host", 2, "--max-devices", 2]
-    result = run("plan", files / "model.keras", *words, "--step-s", 8, "--json")
+    argv = ["--network", files / "network.json", "--pipeline", "--batch-size", 64, "--devices-per-host", 2, "--max-devices", 2]
+    result = run("plan", files / "model.keras", *argv, "--step-s", 8, "--json")
     assert result.exit_code == 0, result.output
     layouts = json.loads(result.output)["layouts"]
     assert [(each["pipelines"], each["stages"]) for each in layouts] == [(4, 1), (2, 2), (1, 4)]
     assert min(each["step_s"] for each in layouts) > 1  # by --step-s; this model itself takes milliseconds
-    said = run("plan", files / "model.keras", *words).output
-    assert "Best: " in said
-    assert "predicted ms" not in said  # of all-reduces, for which nobody has asked
-    for given, message in ((["model.json"], "has no layers to run"), (["model.keras", "--hosts", 200], "a row or more for each")):
-        result = run("plan", files / given[0], *given[1:], *words)
+    text = run("plan", files / "model.keras", *argv).output
+    assert "Best: " in text
+    assert "predicted ms" not in text  # the all-reduce table was not asked for
+    for given, message in ((["model.json"], "has no layers to run"), (["model.keras", "--hosts", 200], "batch_size=64, ranks=400")):
+        result = run("plan", files / given[0], *given[1:], *argv)
         assert result.exit_code == 2
         assert message in " ".join(result.output.replace("│", "").split())
 
 
-def test_models_of_keras_may_be_written_in_small_letters():
+def test_model_names_are_case_insensitive():
     assert gradient_shapes("mobilenet") == gradient_shapes("MobileNet")
 
 
@@ -158,17 +158,17 @@ def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     assert (np.diff(communicator.control.all_gather_array(values), axis=0) == 0).all()
 
 
-def test_what_was_assumed_is_kept_with_the_network_and_the_users_own_rate_goes_before_it(files):
-    words = ["plan", files / "model.json", "--max-devices", 4]
-    run(*words, "--save-network", files / "ours.json")
-    assert "10 Gbit/s between hosts is assumed" in run(*words, "--network", files / "ours.json").output
-    said = run(*words, "--network", files / "ours.json", "--gbit-per-s", 0.1).output
-    assert "12 MB/s" in said
-    assert "is assumed" not in said
+def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(files):
+    argv = ["plan", files / "model.json", "--max-devices", 4]
+    run(*argv, "--save-network", files / "ours.json")
+    assert "10 Gbit/s between hosts is assumed" in run(*argv, "--network", files / "ours.json").output
+    text = run(*argv, "--network", files / "ours.json", "--gbit-per-s", 0.1).output
+    assert "12 MB/s" in text
+    assert "is assumed" not in text
 
 
-def test_what_does_not_fit_is_named(files):
-    words = [
+def test_settings_that_exceed_the_memory_are_listed(files):
+    argv = [
         "plan",
         files / "model.json",
         "--network",
@@ -179,6 +179,6 @@ def test_what_does_not_fit_is_named(files):
         "--step-s",
         0.01,
     ]
-    said = " ".join(run(*words, "--memory-gb", 0.035).output.split())
-    assert "Too large for 0.035 GB a host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in said
-    assert "PowerSGD is left out" in said
+    text = " ".join(run(*argv, "--memory-gb", 0.035).output.split())
+    assert "Too large for 0.035 GB per host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in text
+    assert "PowerSGD is left out" in text

@@ -23,8 +23,8 @@ else:
 """
 
 
-def run(*words):
-    return CliRunner().invoke(app, ["run", *words])
+def run(*argv):
+    return CliRunner().invoke(app, ["run", *argv])
 
 
 def test_the_command_is_shown_and_not_started():
@@ -41,7 +41,7 @@ def test_processes_that_share_few_cores_are_called_a_test(monkeypatch):
     assert "share" not in run("-H", "a,b", "--launcher", "mpirun", "--dry-run", "x.py").output
 
 
-def test_a_script_that_nothing_connects_is_named(tmp_path):
+def test_a_script_without_a_strategy_is_warned_about(tmp_path):
     for text, is_warned in (
         ("import tfdist", True),
         ("import tfdist\ntfdist.distribute()", False),
@@ -49,7 +49,7 @@ def test_a_script_that_nothing_connects_is_named(tmp_path):
     ):
         (tmp_path / "x.py").write_text(text)
         output = run("-np", "2", "--launcher", "mpirun", "--dry-run", str(tmp_path / "x.py")).output
-        assert ("trains a model of its own" in output) == is_warned
+        assert ("trains a separate model" in output) == is_warned
 
 
 def test_json(monkeypatch):
@@ -66,8 +66,8 @@ def test_json(monkeypatch):
 
 
 def test_a_module_and_its_arguments():
-    words = ["--all-output", "--launcher", "horovodrun", "-np", "2", "-m", "package.train", "--epochs", "3"]
-    data = json.loads(run("--json", *words).output)
+    argv = ["--all-output", "--launcher", "horovodrun", "-np", "2", "-m", "package.train", "--epochs", "3"]
+    data = json.loads(run("--json", *argv).output)
     assert data["command"][-6:] == ["2", sys.executable, "-m", "package.train", "--epochs", "3"]
 
 
@@ -79,20 +79,20 @@ def test_hosts_of_a_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
-        (("--launchr", "mpirun", "x.py"), "There is no such option. Received: --launchr"),
+        (("--launchr", "mpirun", "x.py"), "Received: option='--launchr'"),
         (("--launcher", "slurm", "x.py"), "must be auto or one of none, mpirun, horovodrun"),
-        (("--launcher", "none", "-np", "2", "x.py"), "Without a launcher there is one process"),
-        (("-np", "3", "-H", "a:1", "x.py"), "The hosts take 1 processes in all"),
-        (("--min-np", "1", "--max-np", "4", "-H", "a,b", "x.py"), "The hosts take 2 processes in all; a:2 is one that takes two"),
-        (("-n", "2", "--launcher", "mpirun", "nowhere.py"), "There is no such script. Received: nowhere.py"),
-        (("--launcher", "none", "./nowhere"), "./nowhere does not start: No such file or directory"),
+        (("--launcher", "none", "-np", "2", "x.py"), "Received: launcher='none', np=2"),
+        (("-np", "3", "-H", "a:1", "x.py"), "only 1 slots"),
+        (("--min-np", "1", "--max-np", "4", "-H", "a,b", "x.py"), "only 2 slots"),
+        (("-n", "2", "--launcher", "mpirun", "nowhere.py"), "There is no such script: nowhere.py"),
+        (("--launcher", "none", "./nowhere"), "./nowhere cannot be started: No such file or directory"),
         (("--hostfile", "/nowhere/hosts", "x.py"), "No such file or directory: '/nowhere/hosts'"),
     ],
 )
-def test_wrong_words(words, message):
-    result = CliRunner(env={"COLUMNS": "300"}).invoke(app, ["run", *words])
+def test_invalid_arguments(argv, message):
+    result = CliRunner(env={"COLUMNS": "300"}).invoke(app, ["run", *argv])
     assert result.exit_code == 2
     assert message in " ".join(result.output.replace("│", " ").split())
 
@@ -100,9 +100,9 @@ def test_wrong_words(words, message):
 def test_a_script_runs_on_two_ranks(tmp_path):
     skip_unless_installed("mpi")
     (tmp_path / "script.py").write_text(SCRIPT)
-    words = [*TFDIST, "run", "--launcher", "mpirun", "-np", "2", "script.py", "--epochs", "3"]
+    argv = [*TFDIST, "run", "--launcher", "mpirun", "-np", "2", "script.py", "--epochs", "3"]
     environ = {name: value for name, value in launch_environ(tmp_path).items() if not name.startswith("OMPI_")}
-    result = subprocess.run(words, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 0, result.stderr
     assert "RESULT 2 ['--epochs', '3']" in result.stdout
     assert "Rank 1 has waited 60 s" in result.stderr
@@ -125,24 +125,24 @@ raise ValueError("of rank 1")
 
 
 @pytest.mark.parametrize(
-    ("launcher", "how", "told"),
+    ("launcher", "how", "expected"),
     [
-        ("mpirun", "one", ["ended with code 1. It said last:", "hello of rank 1", "ValueError: of rank 1"]),
-        ("horovodrun", "one", ["ended with code 1. It said last:", "hello of rank 1", "ValueError: of rank 1"]),
-        ("mpirun", "killed", ["was killed by SIGKILL. It said last:", "hello of rank 1"]),
+        ("mpirun", "one", ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"]),
+        ("horovodrun", "one", ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"]),
+        ("mpirun", "killed", ["was killed by SIGKILL. Its last output:", "hello of rank 1"]),
         ("mpirun", "all", ["ValueError: the same on all ranks"]),
     ],
 )
-def test_a_failing_rank_is_heard_once(launcher, how, told, tmp_path):
+def test_a_failing_rank_is_reported_once(launcher, how, expected, tmp_path):
     skip_unless_installed({"mpirun": "mpi", "horovodrun": "horovod"}[launcher])
     (tmp_path / "script.py").write_text(FAILING)
-    words = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py", how]
+    argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py", how]
     environ = {name: value for name, value in launch_environ(tmp_path).items() if not name.startswith("OMPI_")}
-    result = subprocess.run(words, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
     output = result.stdout + result.stderr
     assert result.returncode not in (0, None)
     assert result.stdout in ("hello of rank 0\n", "")  # mpirun drops what it has not yet passed on
-    for line in told:
+    for line in expected:
         assert output.count(line) == 1, output
     assert "prterun" not in output
     assert "Horovod detected" not in output
@@ -164,16 +164,16 @@ for _ in range(300):
 
 def start_talking(folder, launcher="mpirun", **environ):
     (folder / "script.py").write_text(TALKING)
-    kept = {name: value for name, value in launch_environ(folder).items() if not name.startswith("OMPI_")}
-    words = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py"]
-    process = subprocess.Popen(words, cwd=folder, env=kept | environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    inherited = {name: value for name, value in launch_environ(folder).items() if not name.startswith("OMPI_")}
+    argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py"]
+    process = subprocess.Popen(argv, cwd=folder, env=inherited | environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert [process.stdout.readline().decode().strip() for _ in range(3)] == ["ready", "-" * 80, "of rank 0"]
     return process
 
 
-@pytest.mark.parametrize(("launcher", "engine"), [("mpirun", "mpi"), ("tensorflow", "tensorflow")])
-def test_signals_reach_the_script(launcher, engine, tmp_path):
-    skip_unless_installed(engine)
+@pytest.mark.parametrize(("launcher", "harness_launcher"), [("mpirun", "mpi"), ("tensorflow", "tensorflow")])
+def test_signals_reach_the_script(launcher, harness_launcher, tmp_path):
+    skip_unless_installed(harness_launcher)
     process = start_talking(tmp_path, launcher)
     process.send_signal(signal.SIGUSR1)
     assert process.stdout.readline() == b"asked to save\n"
@@ -183,7 +183,7 @@ def test_signals_reach_the_script(launcher, engine, tmp_path):
     assert process.returncode
 
 
-def test_a_job_ends_when_nobody_reads_what_it_says(tmp_path):
+def test_a_job_ends_when_its_output_is_closed(tmp_path):
     skip_unless_installed("mpi")
     process = start_talking(tmp_path, TALKS="1", PYTHONIOENCODING="ascii:backslashreplace")
     assert b"u2501" in process.stdout.readline()
@@ -220,6 +220,6 @@ def test_the_nodes_of_an_allocation_are_the_hosts(monkeypatch):
     monkeypatch.setenv("SLURM_JOB_NODELIST", "n[1-2]")
     monkeypatch.setenv("SLURM_NTASKS", "4")
     monkeypatch.setenv("SLURM_TASKS_PER_NODE", "2(x2)")
-    words = ["--json", "--launcher", "horovodrun"]
-    assert "n1:2,n2:2" in json.loads(run(*words, "train.py").output)["command"]
-    assert "a:1" in json.loads(run(*words, "-H", "a", "train.py").output)["command"]
+    argv = ["--json", "--launcher", "horovodrun"]
+    assert "n1:2,n2:2" in json.loads(run(*argv, "train.py").output)["command"]
+    assert "a:1" in json.loads(run(*argv, "-H", "a", "train.py").output)["command"]

@@ -1,6 +1,8 @@
 import pytest
 
+from tests.errors import refused
 from tfdist.cli.start import choose_launcher, command, Job, read_hostfile
+from tfdist.errors import InvalidArgumentError
 
 SCRIPT = ("train.py", "--epochs", "3")
 BOTH = {"mpirun": True, "horovodrun": True}
@@ -24,17 +26,17 @@ def test_processes_and_slots(processes, hosts, size, slots):
 
 
 @pytest.mark.parametrize(
-    ("processes", "hosts", "message"),
+    ("processes", "hosts", "facts"),
     [
-        (-1, (), "must be positive.*-np -1"),
-        (2, ("a:0",), "as a:2.*-H a:0"),
-        (2, (":2",), "as a:2.*-H :2"),
-        (2, ("a:x",), "as a:2.*-H a:x"),
-        (4, ("a:1", "b:1"), "take 2 processes in all.*-np 4, -H a:1,b:1"),
+        (-1, (), {"np": -1}),
+        (2, ("a:0",), {"host": "a:0"}),
+        (2, (":2",), {"host": ":2"}),
+        (2, ("a:x",), {"host": "a:x"}),
+        (4, ("a:1", "b:1"), {"np": 4, "hosts": ("a:1", "b:1")}),
     ],
 )
-def test_wrong_jobs(processes, hosts, message):
-    with pytest.raises(ValueError, match=message):
+def test_invalid_jobs(processes, hosts, facts):
+    with refused(InvalidArgumentError, **facts):
         Job(processes, hosts, SCRIPT)
 
 
@@ -63,7 +65,7 @@ def test_hostfile():
     assert read_hostfile("") == ()
 
 
-def words(job, launcher, environ=None, root=False):
+def command_line(job, launcher, environ=None, root=False):
     start, variables = command(job, launcher, "py", launcher, environ or {}, root)
     return " ".join(start), variables
 
@@ -93,26 +95,26 @@ def words(job, launcher, environ=None, root=False):
         ),
     ],
 )
-def test_words(job, launcher, expected):
-    assert words(job, launcher, {"PATH": "/bin", "HOME": "/root", "TF_SEED": "1"}) == (expected, {})
+def test_command_line(job, launcher, expected):
+    assert command_line(job, launcher, {"PATH": "/bin", "HOME": "/root", "TF_SEED": "1"}) == (expected, {})
 
 
 def test_root_is_allowed_by_mpirun_only():
     allowed = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    assert words(Job(2, (), SCRIPT), "mpirun", root=True)[1] == allowed
-    assert words(Job(2, (), SCRIPT), "horovodrun", root=True)[1] == {}
+    assert command_line(Job(2, (), SCRIPT), "mpirun", root=True)[1] == allowed
+    assert command_line(Job(2, (), SCRIPT), "horovodrun", root=True)[1] == {}
 
 
 @pytest.mark.parametrize(
-    ("settings", "message"),
+    ("settings", "facts"),
     [
-        ({"min_processes": 3}, "At least --min-np processes must start. Received: -np 2, --min-np 3"),
-        ({"max_processes": 4}, "only where others may go"),
-        ({"min_processes": 1, "max_processes": 1}, "not less than -np"),
-        ({"patience_s": 60}, "--drop-slow-s needs --min-np"),
-        ({"min_processes": 1, "host_script": "./hosts.sh"}, "--host-discovery-script needs --max-np"),
+        ({"min_processes": 3}, {"np": 2, "min_np": 3}),
+        ({"max_processes": 4}, {"min_np": 0, "max_np": 4}),
+        ({"min_processes": 1, "max_processes": 1}, {"np": 2, "min_np": 1, "max_np": 1}),
+        ({"patience_s": 60}, {"drop_slow_s": 60}),
+        ({"min_processes": 1, "host_script": "./hosts.sh"}, {"host_discovery_script": "./hosts.sh"}),
     ],
 )
-def test_numbers_of_ranks_that_do_not_fit(settings, message):
-    with pytest.raises(ValueError, match=message):
+def test_invalid_elastic_options(settings, facts):
+    with refused(InvalidArgumentError, **facts):
         Job(2, (), ("train.py",), **settings)

@@ -1,4 +1,4 @@
-"""The launcher that needs nothing installed; ssh is a stand-in that runs what it is given on this machine."""
+"""The built-in launcher; ssh is a fake that runs its command on this machine."""
 
 import contextlib
 import json
@@ -16,16 +16,16 @@ import pytest
 
 from tests.harness import launch_environ, ROOT
 from tfdist.cli.start import Job
-from tfdist.cli.workers import _places, names_of, rank_command
+from tfdist.cli.workers import _rank_hosts, peer_names, rank_command
 from tfdist.cluster.launch import FAILED_AFTER
 
-WORDS = ("python", "train.py", "--name", "two words; $HOME")
+ARGV = ("python", "train.py", "--name", "two words; $HOME")
 SCRIPT = """
 import json, os, pathlib, sys, time
 rank = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
 pathlib.Path(f"{rank}.pid").write_text(str(os.getpid()))
-told = os.environ.get("TF_SEED"), *os.environ.get("TFDIST_KEY").split()
-sys.stdout.write(f"{rank} {sys.argv[1:]} {told}\\n")  # at once, also where nothing is buffered
+seen = os.environ.get("TF_SEED"), *os.environ.get("TFDIST_KEY").split()
+sys.stdout.write(f"{rank} {sys.argv[1:]} {seen}\\n")  # at once, also where nothing is buffered
 sys.stdout.flush()
 if sys.argv[1] == "fail" and rank == 1:
     sys.exit(3)
@@ -33,7 +33,7 @@ time.sleep(0 if sys.argv[1] == "end" else 60)
 """
 
 
-def start(folder, *words, hosts=()):
+def start(folder, *argv, hosts=()):
     (folder / "script.py").write_text(SCRIPT)
     ssh = folder / "ssh"
     ssh.write_text('#!/bin/sh\nfor word; do last=$word; done\ncd / && exec env -u TF_SEED -u TFDIST_KEY sh -c "$last"\n')
@@ -44,7 +44,7 @@ def start(folder, *words, hosts=()):
         "TF_SEED": "a b",
         "TFDIST_KEY": "a-secret\n",
     }
-    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", *hosts, sys.executable, "script.py", *words]
+    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", *hosts, sys.executable, "script.py", *argv]
     return subprocess.Popen(command, cwd=folder, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
@@ -58,7 +58,7 @@ def test_a_job_that_was_given_no_key_has_one_of_its_own(tmp_path):
 
 
 def pids(folder):
-    """Of both ranks, once they run."""
+    """The process ids of both ranks, once they run."""
     files = [folder / f"{rank}.pid" for rank in range(2)]
     while not all(file.exists() and file.read_text() for file in files):
         time.sleep(0.02)
@@ -75,9 +75,9 @@ def have_ended(processes):
 
 def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "a")
-    job = Job(0, ("localhost:2", "b"), WORDS, ssh_port=22)
-    starts = [rank_command(job, _places(job), [1, 2, 3], rank) for rank in range(3)]
-    assert [words[0] for words, _ in starts] == ["python", "python", "ssh"]
+    job = Job(0, ("localhost:2", "b"), ARGV, ssh_port=22)
+    starts = [rank_command(job, _rank_hosts(job), [1, 2, 3], rank) for rank in range(3)]
+    assert [argv[0] for argv, _ in starts] == ["python", "python", "ssh"]
     config = json.loads(starts[1][1]["TF_CONFIG"])
     assert config == {"cluster": {"worker": ["a:1", "a:2", "b:3"]}, "task": {"type": "worker", "index": 1}}
     assert starts[2][0][:3] == ["ssh", "-o", "BatchMode=yes"]
@@ -85,7 +85,7 @@ def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
 
 
 @pytest.mark.parametrize("hosts", [(), ("-H", "b,c")], ids=["here", "ssh"])
-def test_words_environment_and_codes(hosts, tmp_path):
+def test_arguments_environment_and_exit_codes(hosts, tmp_path):
     process = start(tmp_path, "end", "two words; $HOME", hosts=hosts)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 0, output
@@ -109,17 +109,17 @@ def test_no_rank_outlives_its_launcher(number, hosts, tmp_path):
 
 
 def test_the_folder_may_be_absent_elsewhere():
-    words = rank_command(Job(1, ("b",), WORDS), ["b"], [1], 0)[0]
-    assert subprocess.run(["sh", "-n", "-c", words[-1]], check=False).returncode == 0
-    assert str(pathlib.Path.cwd()) in words[-1]
+    argv = rank_command(Job(1, ("b",), ARGV), ["b"], [1], 0)[0]
+    assert subprocess.run(["sh", "-n", "-c", argv[-1]], check=False).returncode == 0
+    assert str(pathlib.Path.cwd()) in argv[-1]
 
 
-def test_names_by_which_others_call():
+def test_peer_names():
     own = socket.gethostname()
-    assert names_of(Job(2, (), WORDS), ["localhost", own]) == ["127.0.0.1"] * 2
-    assert names_of(Job(2, (), WORDS), ["localhost", "b"]) == [own, "b"]
-    may_leave = Job(1, (), WORDS, min_processes=1, max_processes=2, host_script="./hosts.sh")
-    assert names_of(may_leave, ["localhost"]) == [own]
+    assert peer_names(Job(2, (), ARGV), ["localhost", own]) == ["127.0.0.1"] * 2
+    assert peer_names(Job(2, (), ARGV), ["localhost", "b"]) == [own, "b"]
+    may_span_hosts = Job(1, (), ARGV, min_processes=1, max_processes=2, host_script="./hosts.sh")
+    assert peer_names(may_span_hosts, ["localhost"]) == [own]
 
 
 ELASTIC = """
@@ -138,7 +138,7 @@ else:
 """
 
 
-def test_another_comes_also_when_rank_0_is_gone(tmp_path):
+def test_a_worker_joins_even_when_rank_0_is_lost(tmp_path):
     (tmp_path / "script.py").write_text(ELASTIC)
     command = [
         sys.executable,
@@ -174,8 +174,8 @@ sys.exit(int(sys.argv[1]))
 
 
 @pytest.mark.parametrize("code", [0, 3])
-def test_no_others_come_when_nobody_is_left_whom_they_could_join(code, tmp_path):
-    """Also those that are starting are not waited for."""
+def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
+    """Workers that are still starting are not waited for either."""
     (tmp_path / "script.py").write_text(NOBODY)
     launch = "import sys; from tfdist.cli import places, workers; places.REST_S = 0; sys.exit(workers.main())"
     command = [sys.executable, "-c", launch, "-np", "1", "--min-np", "1", "--max-np", "3", sys.executable, "script.py", str(code)]
@@ -187,7 +187,7 @@ def test_no_others_come_when_nobody_is_left_whom_they_could_join(code, tmp_path)
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
 @pytest.mark.parametrize(("error", "before"), [("OSError", ()), ("SystemExit", (sys.executable, "-m", "tfdist.cli.rank"))])
 def test_a_model_that_was_not_saved_is_no_success(error, before, tmp_path):
-    """Others may go on without a rank; but when training is over, the first one alone saves. It may evaluate alone before."""
+    """An elastic job survives a lost rank, but after training only the chief saves. It may evaluate alone first."""
     (tmp_path / "train.py").write_text(
         f"""
 import keras, numpy as np, tfdist

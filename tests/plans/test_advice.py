@@ -14,7 +14,7 @@ def network(bytes_per_s):
 @pytest.mark.parametrize(
     ("bytes_per_s", "step_s", "memory_bytes", "taken"),
     [
-        (1.25e9, 0.5, None, ""),  # 10 Gbit/s: the backward pass hides the sum
+        (1.25e9, 0.5, None, ""),  # 10 Gbit/s: the backward pass hides the all-reduce
         (1.25e8, 0.5, None, "compression='int8'"),
         (1.25e8, 1.0, None, "compression='bf16'"),
         (1.25e7, 5.0, None, "compression='int8'"),
@@ -24,7 +24,7 @@ def network(bytes_per_s):
         (1.25e9, 0.5, 300e6, None),
     ],
 )
-def test_what_is_advised(bytes_per_s, step_s, memory_bytes, taken):
+def test_recommendation(bytes_per_s, step_s, memory_bytes, taken):
     found = predict_settings(Job(MODEL, hosts=2, ranks_per_host=2, step_s=step_s), network(bytes_per_s), COMPRESSIONS)
     advised = advise(found, memory_bytes)
     assert (advised and advised.write) == taken, found
@@ -43,7 +43,7 @@ def test_predictions_by_hand():
     assert found["shard_optimizer=True"].memory_bytes == 3 * 10**8
 
 
-def test_what_an_exchange_costs_is_paid_for_each():
+def test_the_overhead_is_paid_per_exchange():
     wire, twice = network(1e9), {"powersgd": Compression(60, 0.0, messages=2)}
     without, with_cost = (
         {each.write: each.step_s for each in predict_settings(Job([10**6], 2, 1, 0.1, exchange_s=cost_s), wire, twice)}

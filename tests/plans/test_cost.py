@@ -1,12 +1,14 @@
 import numpy as np
 import pytest
 
+from tests.errors import refused
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import PLANS
 from tfdist.plans.choice import choose, predict_s, profile_of
 from tfdist.plans.cost import Link, Network, profile
 from tfdist.plans.ring import ring
 
-# One rank a host, additions for nothing: the formulas have alpha and beta only.
+# One rank per host, and free additions: the formulas have alpha and beta only.
 ALPHA, BETA = 1e-4, 1e-8
 WIRE = Network(Link(1e-5, 1e10), Link(ALPHA, 1 / BETA), add_bytes_per_s=1e30)
 
@@ -75,6 +77,6 @@ def test_a_network_is_written_and_read():
 @pytest.mark.parametrize(
     "change", [{"inside": {}}, {"add_bytes_per_s": 0}, {"speed": 1}, {"across": {"latency_s": -1, "bytes_per_s": 1}}]
 )
-def test_no_network(change):
-    with pytest.raises(ValueError, match="A network has inside and across"):
+def test_invalid_networks(change):
+    with refused(InvalidArgumentError, network={**WIRE.to_dict(), **change}):
         Network.from_dict({**WIRE.to_dict(), **change})

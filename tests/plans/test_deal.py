@@ -18,7 +18,7 @@ from tfdist.plans.deal import deal
         ([1], 4, [0]),
     ],
 )
-def test_deals(costs, ranks, expected):
+def test_assignments(costs, ranks, expected):
     assert deal(costs, ranks) == expected
 
 
@@ -27,7 +27,7 @@ def busiest(costs, ranks, found):
 
 
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
-def test_nobody_has_much_more_to_do_than_by_the_best_deal(costs, ranks):
+def test_the_highest_load_is_within_grahams_bound(costs, ranks):
     best = min(busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs)))
     new = busiest(costs, ranks, deal(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9

@@ -6,7 +6,7 @@ from tfdist.plans.cost import Link, Network
 from tfdist.plans.doubling import doubling, doubling_s, Turn
 
 
-def test_turns_of_six_ranks():
+def test_rounds_of_six_ranks():
     assert doubling(1, 6) == [Turn(None, 5), Turn(0, 0), Turn(3, 3), Turn(5, None)]
     assert doubling(2, 6) == [Turn(3, 3), Turn(0, 0)]
     assert doubling(5, 6) == [Turn(1, None), Turn(None, 1, adds=False)]
@@ -25,18 +25,18 @@ def test_each_rank_gets_the_sum_of_all(size):
                 continue
             turn = turns[rank][at[rank]]
             if turn.to is not None:
-                sent.setdefault((rank, turn.to), has[rank])  # it is on its way, whoever has come
+                sent.setdefault((rank, turn.to), has[rank])  # sends do not block
             if turn.of is None:
                 at[rank] += 1
             elif (turn.of, rank) in sent:
-                heard = sent.pop((turn.of, rank))
-                assert not turn.adds or not heard & has[rank]  # nothing is counted twice
-                has[rank], at[rank] = (heard | has[rank] if turn.adds else heard), at[rank] + 1
-        assert at != before, "somebody waits for ever"
+                received = sent.pop((turn.of, rank))
+                assert not turn.adds or not received & has[rank]  # nothing is counted twice
+                has[rank], at[rank] = (received | has[rank] if turn.adds else received), at[rank] + 1
+        assert at != before, "deadlock"
     assert has == [set(range(size))] * size
 
 
-def test_a_meeting_of_many_ranks_is_short():
+def test_a_barrier_of_many_ranks_is_short():
     network = Network(Link(5e-6, 1e10), Link(5e-5, 1e9), 1e10)
     assert doubling_s(4096, 4, network) == pytest.approx(2 * 5e-6 + 10 * 5e-5)
     assert doubling_s(4096, 4, network) < 0.02 * 0.1  # of a step of 100 ms

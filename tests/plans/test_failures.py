@@ -24,11 +24,11 @@ def test_no_other_interval_is_much_better(ranks, hours, write_s, restart_s):
         assert best <= 1.01 * min(failures.slowdown(failures.interval_s * factor) for factor in (0.3, 0.5, 0.8, 1.25, 2, 3))
 
 
-def test_what_fails_all_the_time_never_ends():
+def test_a_job_that_fails_constantly_never_ends():
     assert Failures(ranks=4096, mtbf_s=60, write_s=10, restart_s=100).slowdown(600) == math.inf
 
 
-def test_who_goes_on_in_place_loses_the_pause_and_a_share_of_the_work():
+def test_an_elastic_job_loses_the_pause_and_a_share_of_the_work():
     failures = Failures(ranks=100, mtbf_s=1e8, write_s=10, restart_s=200)
     assert failures.slowdown_in_place(3) == pytest.approx(1 + (3 + 2) / 1e6, rel=1e-9)
     assert failures.slowdown_in_place(3) < failures.slowdown(failures.interval_s)

@@ -15,5 +15,5 @@ def test_each_weight_is_in_one_fragment(sizes, count):
 
 
 @given(st.integers(1, 60), st.integers(1, 60))
-def test_each_fragment_has_its_turn_once_in_a_round(every_steps, fragments):
+def test_each_fragment_is_synchronized_once_per_round(every_steps, fragments):
     assert count_turns(every_steps, every_steps, fragments) == fragments

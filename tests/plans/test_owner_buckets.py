@@ -24,7 +24,7 @@ def test_plans(sizes_bytes, dtypes, owners, buckets):
 
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(2, 5), st.integers(0, 200))
-def test_little_is_sent_for_nothing(sizes_bytes, ranks, fusion_bytes):
+def test_padding_is_bounded(sizes_bytes, ranks, fusion_bytes):
     owners = deal(sizes_bytes, ranks)
     buckets = plan_owner_buckets(sizes_bytes, [F] * len(sizes_bytes), owners, fusion_bytes)
     assert sorted(index for bucket in buckets for index in bucket) == list(range(len(sizes_bytes)))

@@ -1,7 +1,8 @@
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.errors import refused
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.pipelines import neighbours, pipelines_of
 
 
@@ -10,12 +11,12 @@ def test_literal_tables():
     assert pipelines_of(3, 1) == [(0,), (1,), (2,)]
     assert neighbours([(0, 2), (1, 3)], 0) == [(0, 2), (1, 3)]
     assert neighbours([(0, 2), (1, 3)], 1) == [(0,), (2,), (1,), (3,)]
-    with pytest.raises(ValueError, match="Received: pipelined=3, 4 ranks"):
+    with refused(InvalidArgumentError, pipelined=3, ranks=4):
         pipelines_of(4, 3)
 
 
 @given(pipelines=st.integers(1, 4), stages=st.integers(1, 7))
-def test_every_rank_is_in_one_group_and_all_neighbours_meet(pipelines, stages):
+def test_every_rank_is_in_one_group_and_all_neighbours_are_paired(pipelines, stages):
     ranks = pipelines_of(pipelines * stages, stages)
     pairs = []
     for first in (0, 1):

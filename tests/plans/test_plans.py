@@ -5,6 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.errors import refused
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import names_for, PLANS
 from tfdist.plans.binary_blocks import binary_blocks, blocks
 from tfdist.plans.halving_doubling import halving_doubling, shard_of
@@ -50,7 +52,7 @@ def hosts_of(size, per_host):
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", FLAT)
-def test_flat_plans_sum(name, size):
+def test_flat_plans_all_reduce(name, size):
     for length in lengths(size):
         arrays = inputs(size, length)
         assert (run(FLAT[name](size, length), arrays) == arrays.sum(0)).all()
@@ -58,7 +60,7 @@ def test_flat_plans_sum(name, size):
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", PLANS)
-def test_plans_on_hosts_sum(name, size):
+def test_plans_on_hosts_all_reduce(name, size):
     for per_host in {8} if size == 600 else {k for k in (1, 2, 3, 4, size) if size % k == 0}:
         for length in lengths(size):
             arrays = inputs(size, length)
@@ -67,7 +69,7 @@ def test_plans_on_hosts_sum(name, size):
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 40), st.randoms())
 @settings(max_examples=60, deadline=None)
-def test_any_hosts_sum(counts, length, random):
+def test_plans_all_reduce_on_any_hosts(counts, length, random):
     ranks = list(range(sum(counts)))
     random.shuffle(ranks)
     hosts = [[ranks.pop() for _ in range(count)] for count in counts]
@@ -146,7 +148,7 @@ def test_each_rank_sends_alike(size):
 
 
 @pytest.mark.parametrize("name", PLANS)
-def test_what_a_rank_receives_in_a_round_it_does_not_send_then(name):
+def test_no_slice_is_sent_and_received_in_one_round(name):
     for size in (2, 3, 4, 6, 7, 12):
         for transfers in PLANS[name](hosts_of(size, 1 if size % 2 else 2), 101):
             for sent in transfers:
@@ -222,13 +224,13 @@ def test_the_order_of_shards():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("create", "facts"),
     [
-        (lambda: Plan(0, 1, lambda: iter([])), "Received: size=0, length=1"),
-        (lambda: ring(2, -1), "length=-1"),
-        (lambda: hierarchical([[0, 1], [2]], 4), r"Received: ranks a host=\[2, 1\]"),
+        (lambda: Plan(0, 1, lambda: iter([])), {"size": 0, "length": 1}),
+        (lambda: ring(2, -1), {"length": -1}),
+        (lambda: hierarchical([[0, 1], [2]], 4), {"ranks_per_host": [2, 1]}),
     ],
 )
-def test_wrong_arguments(make, message):
-    with pytest.raises(ValueError, match=message):
-        make()
+def test_wrong_arguments(create, facts):
+    with refused(InvalidArgumentError, **facts):
+        create()

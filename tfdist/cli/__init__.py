@@ -1,4 +1,4 @@
-"""The command `tfdist`."""
+"""The `tfdist` command line."""
 
 import sys
 

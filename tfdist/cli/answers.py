@@ -1,80 +1,72 @@
-"""What `tfdist plan` answers: each question by a table and sentences for people, and by numbers for programs."""
+"""The reports of `tfdist plan`: each has a table and remarks for people, and numbers for `--json`."""
 
 import pathlib
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
-import rich.console
-import typer
 from rich.table import Column, Table
 
-from tfdist.plans.advice import advise, CHANGES, Job, LESS_OFTEN, predict_settings, Setting
+from tfdist.errors import InvalidArgumentError
+from tfdist.plans.advice import advise, CHANGES, Job, predict_settings, Setting, SYNC_POLICIES
 from tfdist.plans.choice import predict_s
 from tfdist.plans.cost import Link, Network
 from tfdist.plans.doubling import doubling_s
 from tfdist.plans.failures import Failures
 from tfdist.plans.waiting import mean_step_s
 
-_WAYS = {"every step": {}, **{write.removeprefix("sync=tfdist.sync."): way for write, (way, _) in LESS_OFTEN.items()}}
-_TOO_LONG = 10.0
-_ADVICE = """Predicted. ms: a step. MB sent: by a host. GB: on a host, and a step's activations on top.
-gradients: rounded, or sent later
-weights: not those that one process would have
-The best is what changes least, of those that take at most 10 % longer than the fastest."""
+_POLICIES = {"every step": {}, **{write.removeprefix("sync=tfdist.sync."): policy for write, (policy, _) in SYNC_POLICIES.items()}}
+Times = dict[int, dict[str, float]]  # seconds, by number of devices and algorithm
+_MAX_SLOWDOWN = 10.0
+_ADVICE = """Predicted. ms: per step. MB sent: per host. GB: per host, without activations.
+gradients: rounded or delayed
+weights: differ from single-process training
+Best is the setting that changes least, among those within 10 % of the fastest."""
 
 
-class Answer(NamedTuple):
-    """The answer to one question; `--json` prints its numbers and its remarks."""
+class Report(NamedTuple):
+    """One report; `--json` prints its numbers and remarks."""
 
-    numbers: Any
+    numbers: object
     table: Table
     remarks: Sequence[str] = ()
 
-    def show(self) -> None:
-        """Prints it for people."""
-        rich.console.Console().print(self.table)
-        for remark in self.remarks:
-            typer.echo(remark)
 
-
-def sum_times(bucket_bytes: Sequence[int], network: Network, ranks_per_host: int, max_ranks: int) -> dict[int, dict[str, float]]:
-    """The predicted seconds to sum all buckets, one after the other, by number of devices and algorithm."""
-    found = {}
+def predict_all_reduce(bucket_bytes: Sequence[int], network: Network, ranks_per_host: int, max_ranks: int) -> Times:
+    """The predicted seconds to all-reduce all buckets in sequence."""
+    results = {}
     for ranks in _powers(2, max_ranks):
         hosts = [range(first, min(first + ranks_per_host, ranks)) for first in range(0, ranks, ranks_per_host)]
         times = [predict_s(hosts, size, network) for size in bucket_bytes]
-        found[ranks] = {name: sum(time_s[name] for time_s in times) for name in times[0]}
-    return found
+        results[ranks] = {name: sum(time_s[name] for time_s in times) for name in times[0]}
+    return results
 
 
-def sums(sums_s: Mapping[int, Mapping[str, float]], network: Network, ranks_per_host: int, about: str) -> Answer:
-    """What `sum_times` has found, and from when on a second host pays."""
-    names = list(dict.fromkeys(name for times_s in sums_s.values() for name in times_s))
+def all_reduce(reduce_s: Times, network: Network, ranks_per_host: int, about: str) -> Report:
+    """Reports the all-reduce times, and the step time above which a second host pays off."""
+    names = list(dict.fromkeys(name for times_s in reduce_s.values() for name in times_s))
     links = f"{_link('inside', network.inside)}; {_link('across', network.across)}"
     caption = f"{links}; adds {network.add_bytes_per_s / 1e6:.0f} MB/s. *: the fastest."
     table = _table(f"{about}; predicted ms", caption, "devices", *(name.replace("_", " ") for name in names))
-    for ranks, times_s in sums_s.items():
-        cells = {name: tell_ms(time_s) for name, time_s in times_s.items()}
+    for ranks, times_s in reduce_s.items():
+        cells = {name: format_ms(time_s) for name, time_s in times_s.items()}
         cells |= {name: f"[bold green]{cells[name]} *[/]" for name in cells if times_s[name] == min(times_s.values())}
         table.add_row(str(ranks), *(cells.get(name, "-") for name in names))
-    largest = max(sums_s)
-    remarks = [f"Before a step, {largest} devices meet for {1000 * doubling_s(largest, ranks_per_host, network):.3g} ms."]
-    if times_s := sums_s.get(2 * ranks_per_host, {}):  # each has half of the batch, and its sum travels while they compute
-        remarks.insert(
-            0, f"Two hosts are faster than one where a step on one takes longer than {tell_ms(min(times_s.values()))} ms."
-        )
-    return Answer(sums_s, table, remarks)
+    largest = max(reduce_s)
+    remarks = [f"The barrier of {largest} devices takes {1000 * doubling_s(largest, ranks_per_host, network):.3g} ms per step."]
+    if times_s := reduce_s.get(2 * ranks_per_host, {}):  # each computes half of the batch, and the all-reduce overlaps
+        remarks.insert(0, f"Two hosts are faster than one if a step on one takes over {format_ms(min(times_s.values()))} ms.")
+    return Report(reduce_s, table, remarks)
 
 
 def _link(name: str, link: Link) -> str:
     return f"{name} hosts: {1e6 * link.latency_s:.0f} us, {link.bytes_per_s / 1e6:.0f} MB/s"
 
 
-def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: float, max_ranks: int) -> Answer:
-    """What failures cost, by number of ranks from 4 on; what takes 10 times as long, or more, counts 10."""
-    names = ("ranks", "failures a day", "a file every", "more time *", "with one an hour *", "with --min-np *")
-    title = "What failures cost, with CheckpointAndResume or --min-np"
-    found, table = {}, _table(title, "* of the time that training takes without them.", *names)
+def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: float, max_ranks: int) -> Report:
+    """Reports the cost of failures, from 4 ranks on; slowdowns are capped at 10."""
+    names = ("ranks", "failures a day", "checkpoint every", "overhead *", "if hourly *", "with --min-np *")
+    title = "Cost of failures, with CheckpointAndResume or --min-np"
+    results, table = {}, _table(title, "* relative to training without failures.", *names)
     for ranks in _powers(4, max_ranks):
         cost = Failures(ranks, 3600 * mtbf_h, checkpoint_s, restart_s)
         slowdowns = {
@@ -82,70 +74,71 @@ def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: floa
             "slowdown_hourly": cost.slowdown(3600),
             "slowdown_in_place": cost.slowdown_in_place(pause_s),
         }
-        slowdowns = {name: min(slowdown, _TOO_LONG) for name, slowdown in slowdowns.items()}
-        found[ranks] = {"failures_a_day": 86400 / cost.job_mtbf_s, "interval_s": cost.interval_s, **slowdowns}
-        more = [f"{100 * (each - 1):.3g} %" if each < _TOO_LONG else f"over {_TOO_LONG:g} x" for each in slowdowns.values()]
+        slowdowns = {name: min(slowdown, _MAX_SLOWDOWN) for name, slowdown in slowdowns.items()}
+        results[ranks] = {"failures_a_day": 86400 / cost.job_mtbf_s, "interval_s": cost.interval_s, **slowdowns}
+        more = [f"{100 * (each - 1):.3g} %" if each < _MAX_SLOWDOWN else f"over {_MAX_SLOWDOWN:g} x" for each in slowdowns.values()]
         table.add_row(str(ranks), f"{86400 / cost.job_mtbf_s:.2g}", f"{cost.interval_s / 60:.3g} min", *more)
-    return Answer(found, table)
+    return Report(results, table)
 
 
-def waiting(gradient_bytes: int, sums_s: Mapping[int, Mapping[str, float]], step_s: float, spread_s: float) -> Answer:
-    """How long a step takes, and what a rank sends for it, if ranks exchange less often or do not wait."""
-    title = f"Steps of {1000 * step_s:.4g} ms, give or take {1000 * spread_s:.4g} ms, with the others; ms (MB sent)"
-    caption = "By the fastest all-reduce; the sum of every step travels beside the backward pass."
-    found, table = {}, _table(title, caption, "devices", *_WAYS)
-    for ranks, times_s in sums_s.items():
-        found[ranks] = {
+def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s: float) -> Report:
+    """Reports the step time and the bytes that a rank sends under each sync policy."""
+    title = f"Steps of {1000 * step_s:.4g} ms +/- {1000 * spread_s:.4g} ms, by sync policy; ms (MB sent)"
+    caption = "With the fastest all-reduce; under 'every step' it overlaps with the backward pass."
+    results, table = {}, _table(title, caption, "devices", *_POLICIES)
+    for ranks, times_s in reduce_s.items():
+        results[ranks] = {
             name: {
-                "step_s": mean_step_s(ranks, step_s, spread_s, min(times_s.values()), **way),
-                "sent_bytes": 2 * gradient_bytes * (ranks - 1) / ranks / way.get("every_steps", 1),
+                "step_s": mean_step_s(ranks, step_s, spread_s, min(times_s.values()), **policy),
+                "sent_bytes": 2 * gradient_bytes * (ranks - 1) / ranks / policy.get("every_steps", 1),
             }
-            for name, way in _WAYS.items()
+            for name, policy in _POLICIES.items()
         }
-        table.add_row(str(ranks), *(f"{1000 * way['step_s']:.4g} ({way['sent_bytes'] / 1e6:.3g})" for way in found[ranks].values()))
-    return Answer(found, table)
+        cells = [f"{1000 * each['step_s']:.4g} ({each['sent_bytes'] / 1e6:.3g})" for each in results[ranks].values()]
+        table.add_row(str(ranks), *cells)
+    return Report(results, table)
 
 
-def advice(job: Job, shapes: Sequence[Sequence[int]], network: Network, memory_bytes: float | None) -> Answer:
-    """Which setting to take for a model whose gradients have these shapes, beside all others."""
+def advice(job: Job, shapes: Sequence[Sequence[int]], network: Network, memory_bytes: float | None) -> Report:
+    """Compares all settings for a model whose gradients have these shapes, and recommends one."""
     from tfdist.cli.sources.costs import measure_compressions  # it starts TensorFlow
 
     settings = predict_settings(job, network, measure_compressions(shapes, job.ranks_per_host))
-    step = f"{tell_ms(job.step_s)} ms, give or take {tell_ms(job.spread_s)}"
-    title = f"hosts: {job.hosts}, ranks a host: {job.ranks_per_host}, a step of one: {step}"
+    step = f"{format_ms(job.step_s)} ms +/- {format_ms(job.spread_s)}"
+    title = f"hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, step of one rank: {step}"
     table = _table(title, _ADVICE, Column("setting", no_wrap=True), "ms", "MB sent", "GB", Column("changes", no_wrap=True))
     for each in settings:
-        numbers = tell_ms(each.step_s), f"{each.sent_bytes / 1e6:.3g}", f"{each.memory_bytes / 1e9:.3g}"
-        table.add_row(each.write or "as it is", *numbers, CHANGES[each.changes])
+        numbers = format_ms(each.step_s), f"{each.sent_bytes / 1e6:.3g}", f"{each.memory_bytes / 1e9:.3g}"
+        table.add_row(each.write or "default", *numbers, CHANGES[each.changes])
     advised = advise(settings, memory_bytes)
-    found = {"settings": [each._asdict() for each in settings], "advised": advised and advised.write}
-    return Answer(found, table, list(_advice_in_words(settings, advised, memory_bytes)))
+    results = {"settings": [each._asdict() for each in settings], "advised": advised and advised.write}
+    return Report(results, table, list(_recommend(settings, advised, memory_bytes)))
 
 
-def _advice_in_words(settings: Sequence[Setting], advised: Setting | None, memory_bytes: float | None) -> Iterator[str]:
-    """The advice, and what to take instead of what changes too much."""
+def _recommend(settings: Sequence[Setting], advised: Setting | None, memory_bytes: float | None) -> Iterator[str]:
+    """The recommendation, and milder alternatives to it."""
     if advised is None:
-        yield "Nothing fits into this memory: take a smaller model, an optimizer that keeps less, or more hosts."
+        yield "Nothing fits into this memory: use a smaller model, an optimizer with less state, or more hosts."
         return
-    large = [each.write or "as it is" for each in settings if memory_bytes and each.memory_bytes > memory_bytes]
+    large = [each.write or "default" for each in settings if memory_bytes and each.memory_bytes > memory_bytes]
     if large:
-        yield f"Too large for {(memory_bytes or 0) / 1e9:g} GB a host: {', '.join(large)}."
+        yield f"Too large for {(memory_bytes or 0) / 1e9:g} GB per host: {', '.join(large)}."
     if any("compression" in each.write for each in settings) and not any("powersgd" in each.write for each in settings):
-        yield "PowerSGD is left out: it is for matrices, and a list of sizes has none."
+        yield "PowerSGD is left out: it compresses matrices, and a list of sizes has none."
     yield f"Best: {_describe(advised)}."
     for changes in reversed(range(advised.changes)):
         milder = advise([each for each in settings if each.changes <= changes], memory_bytes)
         if milder is not None and milder.changes == changes:
-            yield f"If it must not change {CHANGES[changes + 1]}: {_describe(milder)}."
+            yield f"Without changing {CHANGES[changes + 1]}: {_describe(milder)}."
 
 
 def _describe(setting: Setting) -> str:
-    what = f"tfdist.distribute({setting.write})" if "=" in setting.write else setting.write or "leave it as it is"
-    return f"{what}, {tell_ms(setting.step_s)} ms a step"
+    what = f"tfdist.distribute({setting.write})" if "=" in setting.write else setting.write or "the default settings"
+    return f"{what}, {format_ms(setting.step_s)} ms per step"
 
 
-def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, network: Network, step_s: float | None) -> Answer:
-    """How to divide these ranks into pipelines; the model's layers are run for it."""
+def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, network: Network, step_s: float | None) -> Report:
+    """Compares the ways to divide the ranks into pipelines; runs the model's layers to time them."""
     from tfdist.cli.sources.gradients import load_model
     from tfdist.cli.sources.layers import measure_layers  # it starts TensorFlow
     from tfdist.cluster.devices import known_devices
@@ -153,45 +146,42 @@ def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, networ
 
     profile = measure_layers(load_model(model))
     profile = profile if step_s is None else profile.with_step(batch_size, step_s)
-    found = predict_layouts(profile, batch_size, hosts, ranks_per_host, network, share_cores=not known_devices("GPU"))
-    if not found:
-        raise ValueError(
-            "A batch must have a row or more for each pipeline: choose a larger --batch-size, or fewer --hosts. Received: "
-            f"a batch of {batch_size} rows, {hosts * ranks_per_host} ranks."
-        )
-    title = f"hosts: {hosts}, ranks a host: {ranks_per_host}, a batch of {batch_size}"
-    names = ("pipelines", "stages", "micro-batches", "ms a step", "GB")
+    results = predict_layouts(profile, batch_size, hosts, ranks_per_host, network, share_cores=not known_devices("GPU"))
+    if not results:
+        message = "Each pipeline needs at least one sample of a batch: raise --batch-size, or lower --hosts."
+        raise InvalidArgumentError(message, batch_size=batch_size, ranks=hosts * ranks_per_host)
+    title = f"hosts: {hosts}, ranks per host: {ranks_per_host}, batch size: {batch_size}"
+    names = ("pipelines", "stages", "micro-batches", "ms per step", "GB")
     table = _table(title, "Predicted. GB: the weights of the largest stage.", *names)
-    for each in found:
+    for each in results:
         numbers = map(str, (each.pipelines, each.stages, each.microbatches))
-        table.add_row(*numbers, tell_ms(each.step_s), f"{each.weight_bytes / 1e9:.3g}")
-    best = min(found, key=lambda layout: layout.step_s)
+        table.add_row(*numbers, format_ms(each.step_s), f"{each.weight_bytes / 1e9:.3g}")
+    best = min(results, key=lambda layout: layout.step_s)
     remark = (
         f"Best: tfdist.HierarchicalStrategy(pipelined={best.stages}) and PipelineModel(model, schedule='1f1b', "
-        f"microbatches={best.microbatches}), {tell_ms(best.step_s)} ms a step."
+        f"microbatches={best.microbatches}), {format_ms(best.step_s)} ms per step."
     )
     if best.stages == 1:
-        remark = "Best: no pipeline. Take one if the model does not fit into a device."
-    return Answer([each._asdict() for each in found], table, [remark])
+        remark = "Best: no pipeline. Use one if the model does not fit into a device."
+    return Report([each._asdict() for each in results], table, [remark])
 
 
-def draw(sums_s: Mapping[int, Mapping[str, float]], model: str, path: pathlib.Path) -> None:
-    """Draws what `sum_times` has found."""
+def draw(reduce_s: Times, model: str, path: pathlib.Path) -> None:
+    """Plots the all-reduce times."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7, 4.5), layout="constrained")
     panel = figure.subplots()
-    for name in dict.fromkeys(name for times_s in sums_s.values() for name in times_s):
-        points = [(ranks, times_s[name]) for ranks, times_s in sums_s.items() if name in times_s]
+    for name in dict.fromkeys(name for times_s in reduce_s.values() for name in times_s):
+        points = [(ranks, times_s[name]) for ranks, times_s in reduce_s.items() if name in times_s]
         panel.plot(*zip(*points, strict=True), marker="o", markersize=3, label=name)
-    panel.set(xscale="log", yscale="log", xlabel="devices", ylabel="predicted time, s", title=f"Sum of the gradients of {model}")
+    panel.set(yscale="log", xlabel="devices", ylabel="predicted time, s", title=f"Gradient all-reduce of {model}")
     panel.set_xscale("log", base=2)
     panel.legend()
     figure.savefig(path, dpi=120)
 
 
 def _table(title: str, caption: str, *columns: str | Column) -> Table:
-    """Numbers stand to the right."""
     headers = [Column(each, justify="right") if isinstance(each, str) else each for each in columns]
     return Table(*headers, title=title, caption=caption, caption_justify="left")
 
@@ -200,11 +190,11 @@ def _powers(base: int, largest: int) -> list[int]:
     return [base**exponent for exponent in range(1, largest.bit_length()) if base**exponent <= largest]
 
 
-def tell_ms(time_s: float) -> str:
-    """Milliseconds in four digits, or whole ones.
+def format_ms(time_s: float) -> str:
+    """Formats seconds as milliseconds, with four digits or as an integer.
 
     Example:
-        >>> tell_ms(0.0123456), tell_ms(12.34567)
+        >>> format_ms(0.0123456), format_ms(12.34567)
         ('12.35', '12,346')
     """
     time_ms = 1000 * time_s

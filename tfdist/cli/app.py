@@ -1,4 +1,4 @@
-"""The commands by name."""
+"""Registers the commands."""
 
 import typer
 
@@ -9,8 +9,8 @@ from tfdist.cli.run import run
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, help="Tools for distributed training with tfdist.")
 app.command()(check)
-# What follows the script is the script's; `-m module` is taken as Python takes it.
-_STARTS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
-app.command(context_settings=_STARTS)(run)
-app.command(context_settings=_STARTS)(member)
+# Arguments after the script are the script's; `-m module` works as in Python.
+_TAKES_SCRIPT = {"allow_interspersed_args": False, "ignore_unknown_options": True}
+app.command(context_settings=_TAKES_SCRIPT)(run)
+app.command(context_settings=_TAKES_SCRIPT)(member)
 app.command()(plan)

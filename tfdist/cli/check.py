@@ -1,4 +1,4 @@
-"""`tfdist check`: what is installed, what works, and what mends the rest."""
+"""`tfdist check`: what is installed, what works, and how to fix the rest."""
 
 import dataclasses
 import json
@@ -18,15 +18,15 @@ _COLOURS = {"failure": "bold red", "warning": "yellow", "note": "dim"}
 
 
 def check(
-    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Also try these hosts, such as a,b.")] = "",
+    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Also test these hosts, such as a,b.")] = "",
     interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
     ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
     timeout_s: Annotated[float, typer.Option(min=1, help="How long a launcher may take.")] = 90.0,
-    as_json: Annotated[bool, typer.Option("--json", help="Print all as JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
 ) -> None:
-    """Say what is installed, try each engine by a sum of two ranks, and name the command that mends each problem.
+    """List what is installed, test each backend with an all-reduce of two ranks, and suggest a fix for each problem.
 
-    Ends with code 1 if training on several processes would fail.
+    Exits with code 1 if training on several processes would fail.
     """
     names = tuple(filter(None, hosts.split(",")))
     try:
@@ -34,7 +34,7 @@ def check(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     console = rich.console.Console(soft_wrap=True)
-    with rich.console.Console(stderr=True).status("Two ranks are summing, by each launcher that is here ..."):
+    with rich.console.Console(stderr=True).status("Testing an all-reduce with each installed launcher ..."):
         facts = collect(names, interface, ssh_port, timeout_s)
     findings = find(facts)
     if as_json:
@@ -50,28 +50,27 @@ def check(
 
 
 def _table(facts: Facts) -> rich.table.Table:
-    """What is here, a line each."""
-    rows = rich.table.Table(show_header=False, box=None, padding=(0, 2, 0, 0))
+    table = rich.table.Table(show_header=False, box=None, padding=(0, 2, 0, 0))
     packages = ", ".join(f"{name} {version}" for name, version in facts.packages.items())
-    rows.add_row("stack", f"[bold]{name_stack(facts.packages)}[/]: Python {facts.python}, {packages}")
-    rows.add_row("devices", f"{', '.join(facts.devices)}; {facts.cpus} cores; /dev/shm {facts.shared_bytes / 2**30:.1f} GiB")
+    table.add_row("stack", f"[bold]{name_stack(facts.packages)}[/]: Python {facts.python}, {packages}")
+    table.add_row("devices", f"{', '.join(facts.devices)}; {facts.cpus} cores; /dev/shm {facts.shared_bytes / 2**30:.1f} GiB")
     links = [
         f"{link['name']} MTU {link['mtu_bytes']}" + (f" {link['rate_mbit'] / 1000:g} Gbit/s" if link["rate_mbit"] else "")
         for link in facts.interfaces
     ]
-    rows.add_row("network", ", ".join(links) or "none but loopback")
+    table.add_row("network", ", ".join(links) or "loopback only")
     for trial in facts.trials:
-        rows.add_row(trial.launcher, rich.markup.escape(_describe(trial)))
-    return rows
+        table.add_row(trial.launcher, rich.markup.escape(_describe(trial)))
+    return table
 
 
 def _describe(trial: Trial) -> str:
     if trial.found is None:
         return f"FAILED: {trial.error}"
     found = trial.found
-    verdict = "right" if found["sum_is_right"] else "WRONG"
+    verdict = "correct" if found["sum_is_right"] else "WRONG"
     names = ", ".join(found["hosts"])
     return (
-        f"the sum of {found['ranks']} ranks on {names} is {verdict}, by {found['sums_by']}; {found['sum_bytes'] / 1e6:.1f} MB in "
-        f"{1e3 * found['sum_s']:.1f} ms, {8e-9 * found['bytes_per_s']:.1f} Gbit/s a rank"
+        f"all-reduce of {found['ranks']} ranks on {names} is {verdict}, by {found['sums_by']}; "
+        f"{found['sum_bytes'] / 1e6:.1f} MB in {1e3 * found['sum_s']:.1f} ms, {8e-9 * found['bytes_per_s']:.1f} Gbit/s per rank"
     )

@@ -1,4 +1,4 @@
-"""What is here: versions, programs, devices, and what the engines did when they were tried."""
+"""Collects the facts for `tfdist check`: versions, programs, devices, and a trial of each launcher."""
 
 import contextlib
 import dataclasses
@@ -11,9 +11,8 @@ import shutil
 import signal
 import subprocess
 import time
-from typing import Any
 
-from tfdist.cli.probe import MARK, read_interfaces
+from tfdist.cli.probe import Interface, ProbeResult, read_interfaces, RESULT_PREFIX
 from tfdist.cli.run import find_program, installed, job_command
 from tfdist.cli.start import Job
 from tfdist.cluster.launch import KEY
@@ -23,17 +22,17 @@ _PACKAGES = "tfdist tensorflow tensorflow-cpu tensorflow-gpu keras tf_keras nump
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """What a launcher did when two ranks, or one a host, summed: the probe's answer, or why there is none."""
+    """The outcome of running the probe with one launcher, on two ranks or on one per host."""
 
     launcher: str
     seconds: float = 0.0
-    found: dict[str, Any] | None = None
+    found: ProbeResult | None = None
     error: str = ""
 
 
 @dataclasses.dataclass(frozen=True)
 class Facts:
-    """All that `tfdist check` looks at."""
+    """Everything that `tfdist check` inspects; the field names are keys of `--json`."""
 
     python: str
     packages: dict[str, str]
@@ -41,19 +40,19 @@ class Facts:
     devices: tuple[str, ...] = ()  # GPUs, or else the CPU
     cpus: int = 1  # the cores that this process may use
     shared_bytes: int = 2**30  # of /dev/shm, through which ranks of one host exchange data
-    name_resolves: bool = True  # whether the host's own name has an address, which Gloo takes
-    interfaces: tuple[dict[str, Any], ...] = ()
-    hosts: tuple[str, ...] = ()  # those that were asked for; none for this machine alone
+    name_resolves: bool = True  # whether the host's own name resolves, which Gloo needs
+    interfaces: tuple[Interface, ...] = ()
+    hosts: tuple[str, ...] = ()  # those of -H; empty for this machine alone
     trials: tuple[Trial, ...] = ()
 
     def has(self, package: str, *versions: str) -> bool:
-        """Whether a package is here, in one of some versions if any are given ("2." is each that begins so)."""
+        """Whether a package is installed, with one of these version prefixes if any are given."""
         found = self.packages.get(package, "")
         return bool(found) and (not versions or found.startswith(versions))
 
 
 def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: float) -> Facts:
-    """Looks at this machine, and tries each launcher that is installed."""
+    """Inspects this machine, and tries each installed launcher."""
     import tensorflow as tf
 
     from tfdist.cluster.devices import short_name
@@ -76,7 +75,7 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
 
 
 def read_packages() -> dict[str, str]:
-    """The versions of the packages that matter, by the names that users know."""
+    """The versions of the relevant packages, without the `-cpu` or `-gpu` of their names."""
     versions: dict[str, str] = {}
     for name in _PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
@@ -85,13 +84,13 @@ def read_packages() -> dict[str, str]:
 
 
 def try_launcher(launcher: str, job: Job, timeout_s: float) -> Trial:
-    """Starts the probe by one launcher; ends it and all that it started if it takes too long."""
-    words, variables = job_command(job, launcher)
-    # horovodrun would write it where everybody on a host can read it.
+    """Runs the probe with one launcher; kills its whole process group on timeout."""
+    argv, variables = job_command(job, launcher)
+    # horovodrun would put the key on a command line, which every user of a host can read.
     inherited = {name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY}
-    begin_s = time.monotonic()
+    start_s = time.monotonic()
     process = subprocess.Popen(
-        words,
+        argv,
         env={**inherited, "TF_CPP_MIN_LOG_LEVEL": "2", **variables},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -105,24 +104,24 @@ def try_launcher(launcher: str, job: Job, timeout_s: float) -> Trial:
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
         process.communicate()
-        return Trial(launcher, error=f"It did not end within {timeout_s:g} s.")
-    found = read_answer(output)
+        return Trial(launcher, error=f"Timed out after {timeout_s:g} s.")
+    found = read_result(output)
     if found is None or process.returncode:
-        return Trial(launcher, error=_last_words(output) or f"It ended with code {process.returncode}.")
-    return Trial(launcher, time.monotonic() - begin_s, found)
+        return Trial(launcher, error=_last_error(output) or f"Exited with code {process.returncode}.")
+    return Trial(launcher, time.monotonic() - start_s, found)
 
 
-def read_answer(output: str) -> dict[str, Any] | None:
-    """The probe's answer out of a launcher's output, which may mark each line with its rank."""
+def read_result(output: str) -> ProbeResult | None:
+    """Finds the probe's result in a launcher's output, whose lines may be prefixed with their rank."""
     for line in output.splitlines():
-        _, mark, answer = line.partition(MARK)
-        if mark:
-            return json.loads(answer)
+        _, prefix, result = line.partition(RESULT_PREFIX)
+        if prefix:
+            return json.loads(result)
     return None
 
 
-def _last_words(output: str) -> str:
-    """The last error of a rank; what Horovod's launcher says of it afterwards tells nothing."""
+def _last_error(output: str) -> str:
+    """The last error of a rank, skipping the uninformative summary of horovodrun."""
     lines = [line.strip() for line in output.splitlines() if line.strip(" -") and "Horovod detected that" not in line]
     last = next((line for line in reversed(lines) if "Error" in line), lines[-1] if lines else "")
     return re.sub(r"^\[\d+\]<std(out|err)>: ?", "", last)

@@ -1,4 +1,4 @@
-"""What the facts mean: a verdict and, for each problem, the command that mends it."""
+"""Turns the facts of `tfdist check` into findings, each with its fix."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -13,16 +13,16 @@ _SLOW_MBIT = 10_000
 
 @dataclasses.dataclass(frozen=True)
 class Finding:
-    """One thing that the user should know, and the command that mends it, or what to do."""
+    """A problem or limit, and the command or action that fixes it."""
 
-    level: str  # "failure" if training of several processes fails by it, "warning" if it may, "note" if it is good to know
+    level: str  # "failure" if multi-process training will fail, "warning" if it may, else "note"
     what: str
     remedy: str
 
 
 def find(facts: Facts) -> list[Finding]:
     """All findings, the worst first."""
-    found = [*_versions(facts), *_engines(facts), *_machine(facts), *_network(facts), *_limits(facts)]
+    found = [*_versions(facts), *_backends(facts), *_machine(facts), *_network(facts), *_limits(facts)]
     return sorted(found, key=lambda finding: ("failure", "warning", "note").index(finding.level))
 
 
@@ -32,10 +32,10 @@ def _versions(facts: Facts) -> Iterator[Finding]:
     if facts.has("tensorflow", "2.15.") and facts.has("numpy", "2."):
         yield Finding("failure", "TensorFlow 2.15 was built for NumPy 1.", "pip install 'numpy<2'")
     if facts.has("tensorflow-addons") and not facts.has("tensorflow", "2.15."):
-        yield Finding("failure", "tensorflow-addons imports on no TensorFlow after 2.15.", "pip uninstall tensorflow-addons")
+        yield Finding("failure", "tensorflow-addons fails on TensorFlow after 2.15.", "pip uninstall tensorflow-addons")
     minor = ".".join(facts.packages.get("tensorflow", "").split(".")[:2])
     if minor and facts.has("tf_keras") and not facts.has("tf_keras", f"{minor}."):
-        what = f"tf_keras {facts.packages['tf_keras']} was not made for TensorFlow {minor}."
+        what = f"tf_keras {facts.packages['tf_keras']} was not built for TensorFlow {minor}."
         yield Finding("warning", what, f"pip install --no-deps 'tf_keras=={minor}.*'")
     if name_stack(facts.packages) not in STACKS:
         have = " and ".join(f"{name} {facts.packages.get(name, 'missing')}" for name in ("tensorflow", "keras"))
@@ -43,38 +43,36 @@ def _versions(facts: Facts) -> Iterator[Finding]:
         yield Finding("warning", f"tfdist is not tested with {have}.", f"pip install {tested}")
 
 
-def _engines(facts: Facts) -> Iterator[Finding]:
+def _backends(facts: Facts) -> Iterator[Finding]:
     tried = {trial.launcher: trial for trial in facts.trials}
     for launcher, (_, _, package, install) in LAUNCHERS.items():
         if launcher in tried:
             yield from _trial(tried[launcher], facts, install)
-        elif not install:
-            continue
-        elif facts.has(package):
-            yield Finding("failure", f"{package} is installed, and its launcher {launcher} is not.", install)
-        else:
+        elif install and facts.has(package):
+            yield Finding("failure", f"{package} is installed, but its launcher {launcher} is not.", install)
+        elif install:
             instead = f"; {' and '.join(tried)} can" if tried else ""
-            what = f"{package} is not installed, so {launcher} starts nothing{instead}."
+            what = f"{package} is not installed, so {launcher} cannot be used{instead}."
             yield Finding("note" if tried else "warning", what, install)
 
 
 def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
     if trial.found is None:
         where = f"on {', '.join(facts.hosts)}" if facts.hosts else "here"
-        places = f"-H {','.join(facts.hosts)}" if facts.hosts else "-np 2"
-        again = f"tfdist run --launcher {trial.launcher} {places} -m tfdist.cli.probe"
-        remedy = f"{again}   # shows all" + (f"; or {install}" if install else "")
-        yield Finding("failure", f"{trial.launcher} could not sum {where}: {trial.error}", remedy)
+        where_to_run = f"-H {','.join(facts.hosts)}" if facts.hosts else "-np 2"
+        again = f"tfdist run --launcher {trial.launcher} {where_to_run} -m tfdist.cli.probe"
+        remedy = f"{again}   # shows the full output" + (f"; or {install}" if install else "")
+        yield Finding("failure", f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy)
     elif not trial.found["sum_is_right"]:
-        yield Finding("failure", f"{trial.launcher} sums wrongly.", install)
+        yield Finding("failure", f"The all-reduce under {trial.launcher} gives a wrong result.", install)
     elif facts.devices and "GPU" in facts.devices[0] and trial.found["sums_by"] == "Gloo":
-        what = "Horovod was built without NCCL: gradients of GPUs travel by the host's memory."
+        what = "Horovod was built without NCCL: GPU gradients are copied through host memory."
         yield Finding("warning", what, f"HOROVOD_GPU_OPERATIONS=NCCL {install}")
 
 
 def _machine(facts: Facts) -> Iterator[Finding]:
     if not facts.name_resolves:
-        what = "This host's own name has no address, and Gloo starts by it."
+        what = "This host's name does not resolve to an address, which Gloo needs."
         yield Finding("failure", what, 'echo "127.0.1.1 $(hostname)" | sudo tee -a /etc/hosts')
     if facts.shared_bytes < _SHARED_BYTES:
         what = f"/dev/shm has {facts.shared_bytes // 2**20} MiB, and ranks of a host exchange data through it."
@@ -88,24 +86,24 @@ def _network(facts: Facts) -> Iterator[Finding]:
     if not facts.hosts or found is None:
         return
     if len(found["hosts"]) < len(facts.hosts):
-        what = f"{len(facts.hosts)} hosts have {len(found['hosts'])} names, and those of one name are taken for one host."
+        what = f"{len(facts.hosts)} hosts have {len(found['hosts'])} names, and hosts that share a name count as one."
         yield Finding("warning", what, "sudo hostnamectl set-hostname ANOTHER   # on one of them")
-    mtus = {(name, link["mtu_bytes"]) for links in found["hosts"].values() for link in links for name in [link["name"]]}
+    mtus = {(link["name"], link["mtu_bytes"]) for links in found["hosts"].values() for link in links}
     for name in sorted({name for name, _ in mtus}):
         sizes = sorted(size for other, size in mtus if other == name)
         if len(sizes) > 1:
             what = f"The hosts' {name} differ in MTU ({', '.join(map(str, sizes))}): large packets get lost, and training hangs."
             yield Finding("failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them")
     if 8e-6 * found["bytes_per_s"] < _SLOW_MBIT:
-        what = f"Between the hosts go {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
+        what = f"The bandwidth between the hosts is {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
         yield Finding("note", what, 'HierarchicalStrategy(compression="bf16"), or optimizers.DGC: docs/guides/slow_link.md')
 
 
 def _limits(facts: Facts) -> Iterator[Finding]:
     if facts.has("horovod") and facts.has("keras", "3."):
-        what = "Under Keras 3 Horovod's DistributedOptimizer trains without summing; the strategy refuses it."
+        what = "Under Keras 3 Horovod's DistributedOptimizer does not all-reduce gradients; the strategy rejects it."
         yield Finding("note", what, "compile the plain optimizer in strategy.scope()")
     if any(trial.found and trial.found["sums_by"] == "Gloo" for trial in facts.trials):
-        what = "Gloo sums halves slowly: compression saves bytes there, and hardly time."
+        what = "Gloo all-reduces 16-bit floats slowly: compression saves bytes, but hardly any time."
         yield Finding("note", what, "tfdist run --launcher mpirun ...")
-    yield Finding("note", "compile(jit_compile=True) is refused: a step compiled by XLA cannot send.", "jit_compile=False")
+    yield Finding("note", "compile(jit_compile=True) is rejected: a step compiled by XLA cannot communicate.", "jit_compile=False")

@@ -1,4 +1,4 @@
-"""Runs a launcher and shows one log."""
+"""Runs a launcher and merges the output of its ranks into one log."""
 
 import codecs
 import os
@@ -11,56 +11,56 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, IO
+from typing import IO
 
 from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
 from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT
 
-_PATIENCE_S = 1.0
+_TIMEOUT_S = 1.0
 
 
 def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str) -> int:
     """Runs a launcher whose processes are started by `tfdist.cli.rank`; returns its exit code."""
-    process = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, preexec_fn=_begin, bufsize=0)
-    interrupts = _pass_on(process)
+    process = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, preexec_fn=_preexec, bufsize=0)
+    interrupts = _forward_signals(process)
     outputs = [Output(launcher), Output(launcher)]
     streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
     pumps = [threading.Thread(target=_pump, args=(*stream, process)) for stream in streams]
     for pump in pumps:
         pump.start()
-    code = process.wait(float("inf"))  # so it polls: Python handles a signal only when this thread wakes
+    code = process.wait(float("inf"))  # so it polls: Python handles a signal only when the main thread wakes
     for pump in pumps:
         pump.join()
     if interrupts:
         return 128 + signal.SIGINT
-    if reason := _reason(*outputs, has_failed=code != 0):
+    if reason := _failure_summary(*outputs, has_failed=code != 0):
         begins_line = all(output.shown[-1:] in ("", "\n") for output in outputs)
         sys.stderr.write(("" if begins_line else "\n") + reason)
     return code if code >= 0 else 128 - code
 
 
 def remove_stale_session() -> None:
-    """Removes what a killed mpirun of this process's id has left.
+    """Removes the session directory that a killed mpirun with this process id has left.
 
-    Open MPI names the folder of its session by the id, and fails where there is one.
+    Open MPI names that directory by the process id, and fails if it exists.
     """
     shutil.rmtree(pathlib.Path(tempfile.gettempdir(), f"ompi.{os.getpid()}"), ignore_errors=True)
 
 
-def _begin() -> None:
+def _preexec() -> None:
     end_with_parent()
     remove_stale_session()
 
 
-def _pass_on(process: subprocess.Popen[bytes]) -> list[int]:
-    """Hands signals to the launcher; returns a list of the interrupts that came."""
+def _forward_signals(process: subprocess.Popen[bytes]) -> list[int]:
+    """Forwards signals to the launcher; returns the list in which interrupts are recorded."""
     interrupts: list[int] = []
 
-    def interrupt(number: int, frame: Any) -> None:
-        """A terminal tells the launcher too, which ends at once by a second signal; so it gets one only if it stays."""
+    def interrupt(number: int, frame: object) -> None:
+        """A terminal interrupts the launcher too, which a second signal would abort; so it is only terminated if it lingers."""
         interrupts.append(number)
-        timer = threading.Timer(_PATIENCE_S, process.terminate)
+        timer = threading.Timer(_TIMEOUT_S, process.terminate)
         timer.daemon = True
         timer.start()
 
@@ -71,22 +71,22 @@ def _pass_on(process: subprocess.Popen[bytes]) -> list[int]:
 
 
 def _pump(source: IO[bytes], target: IO[str], output: Output, process: subprocess.Popen[bytes]) -> None:
-    """Shows what comes, to its last byte; if nobody takes it any more, the job ends, but what it writes is still read."""
+    """Copies a stream to its end. If the target is closed, terminates the job but keeps draining the source."""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
-    is_taken = True
+    is_open = True
     for data in _read(source, process):
         text = output.take(decoder.decode(data))
-        if is_taken and not _write(target, text):
-            is_taken = False
+        if is_open and not _write(target, text):
+            is_open = False
             process.terminate()
-    if is_taken:
+    if is_open:
         _write(target, output.end())
 
 
 def _read(source: IO[bytes], process: subprocess.Popen[bytes]) -> Iterator[bytes]:
-    """What comes until the end; what the launcher has left running, such as ssh, may hold its output open."""
+    """Reads until EOF or the launcher's exit, since a child that outlives it, such as ssh, may hold the pipe open."""
     while True:
-        if select.select([source], [], [], _PATIENCE_S)[0]:
+        if select.select([source], [], [], _TIMEOUT_S)[0]:
             data = os.read(source.fileno(), 65_536)
             if not data:
                 return
@@ -104,12 +104,12 @@ def _write(target: IO[str], text: str) -> bool:
     return True
 
 
-def _reason(out: Output, err: Output, *, has_failed: bool) -> str:
-    """What failing ranks said, or the launcher's own words if none came to that."""
+def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
+    """The failure reports of the ranks, or the launcher's own message if there are none."""
     failures, shown = {**out.failures, **err.failures}, f"{out.shown}\n{err.shown}"
     if has_failed:
-        return summarize(failures, shown) if failures else "".join(out.own_words + err.own_words)
-    # The job went on without them; those that came too late to join it are no loss.
+        return summarize(failures, shown) if failures else "".join(out.launcher_lines + err.launcher_lines)
+    # An elastic job continued without them; workers that came too late to join are no loss.
     too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))
-    lost = {rank: said for rank, said in failures.items() if not said[0].endswith(too_late)}
-    return "The others went on without:\n" + summarize(lost, shown) if lost else ""
+    lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
+    return "The job continued without:\n" + summarize(lost, shown) if lost else ""

@@ -1,6 +1,6 @@
-"""One log of a job: what rank 0 says, and once what failing ranks said.
+"""Filters a job's output: rank 0's lines, and one report for each distinct failure.
 
-A failing rank's words come along with rank 0's, each line after a mark, since the launcher carries nothing else between hosts.
+A failing rank reports through the launcher's output, the only channel between hosts; each of its lines starts with a marker.
 """
 
 import re
@@ -8,82 +8,82 @@ import signal
 from collections.abc import Mapping, Sequence
 
 MAX_LINES = 60  # the last ones of a failing rank
-_MARK = "\x02"
-_TOLD = re.compile(f"{_MARK}(\\d+):([^{_MARK}\n]*)\n?")
+_MARKER = "\x02"
+_REPORT_LINE = re.compile(f"{_MARKER}(\\d+):([^{_MARKER}\n]*)\n?")
 _PREFIX = re.compile(r"\[(?:\d+,)?\d+\]<(?:stdout|stderr)>:")  # horovodrun's
 _ERROR = re.compile(r"[\w.]*(Error|Exception|Interrupt|Exit)\b")
-# That a rank has failed, which is told better here: mpirun says it between two rules, horovodrun by its own traceback.
+# The launchers' own failure messages, which ours replace: mpirun prints a box between two rules, horovodrun a traceback.
 _RULE = "-" * 60
-_FAILED = re.compile(r"(prterun|mpirun) (detected|noticed) that|Primary job +terminated")
-_OF_HOROVOD = re.compile(r"Traceback \(most recent call last\):|Process \d+ exit with|Terminating remaining workers")
-_OWN_RANK = re.compile(r"RANK=\d+")
-_REMEMBERED = 100_000
+_MPI_FAILED = re.compile(r"(prterun|mpirun) (detected|noticed) that|Primary job +terminated")
+_HOROVOD_FAILED = re.compile(r"Traceback \(most recent call last\):|Process \d+ exit with|Terminating remaining workers")
+_OWN_RANK = re.compile(r"RANK=\d+")  # errors that differ only in this number are the same
+_SHOWN_CHARS = 100_000
 
 
-def encode_failure(rank: int, host: str, code: int, said: Sequence[str]) -> bytes:
-    """What a failing rank tells `tfdist run`: first where and how it ended, then the last lines that it wrote."""
+def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> bytes:
+    """Encodes a rank's failure report for `tfdist run`: its host and exit status, then its last lines of output."""
     ending = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}"
-    lines = [f"{host} {ending}", *"\n".join(said).rstrip().split("\n")] if said else [f"{host} {ending}"]
-    return "".join(f"{_MARK}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(errors="replace")
+    lines = [f"{host} {ending}", *("\n".join(tail).rstrip().split("\n") if tail else ())]
+    return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(errors="replace")
 
 
 class Output:
-    """Sorts what comes from a launcher, by one of its two streams."""
+    """Splits one output stream of a launcher into text to show, failure reports and the launcher's own messages."""
 
     def __init__(self, launcher: str) -> None:
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
-        self._rest, self._begins_line = "", True
-        self._rule, self._is_own = "", False
-        self.failures: dict[int, list[str]] = {}  # what failing ranks told
-        self.own_words: list[str] = []  # what the launcher itself said of them
-        self.shown = ""  # the end of it
+        self._partial, self._begins_line = "", True
+        self._rule, self._in_launcher_message = "", False
+        self.failures: dict[int, list[str]] = {}  # the reports, by rank
+        self.launcher_lines: list[str] = []  # the launcher's own failure messages
+        self.shown = ""  # the tail of the text shown so far
 
     def take(self, text: str) -> str:
-        """Takes what has come, and returns what is to be shown of it now; lines that are not whole are shown too."""
-        *lines, self._rest = (self._rest + text).split("\n")
-        now = "".join(self._sort(line + "\n") for line in lines)
-        if self._rest and not self._may_be_special(self._rest):
-            now, self._rest, self._begins_line = now + self._rest, "", False
-        self.shown = (self.shown + now)[-_REMEMBERED:]
+        """Consumes a chunk and returns the text to show now, including an incomplete line."""
+        *lines, self._partial = (self._partial + text).split("\n")
+        now = "".join(self._filter(line + "\n") for line in lines)
+        if self._partial and not self._may_be_special(self._partial):
+            now, self._partial, self._begins_line = now + self._partial, "", False
+        self.shown = (self.shown + now)[-_SHOWN_CHARS:]
         return now
 
     def end(self) -> str:
-        """What is to be shown of a last line that has no end."""
-        rest, self._rest = self._rest, ""
-        return (self._sort(rest) if rest else "") + self._rule
+        """Returns the text that is still held back at the end of the stream."""
+        partial, self._partial = self._partial, ""
+        return (self._filter(partial) if partial else "") + self._rule
 
     def _may_be_special(self, part: str) -> bool:
         at_begin = self._begins_line and (self._has_prefixes or bool(self._rule) or part[0] == "-")
-        return _MARK in part or self._is_own or at_begin
+        return _MARKER in part or self._in_launcher_message or at_begin
 
-    def _sort(self, line: str) -> str:
+    def _filter(self, line: str) -> str:
         begins, self._begins_line = self._begins_line, True
-        for rank, said in _TOLD.findall(line):
-            self.failures.setdefault(int(rank), []).append(said)
-        line, mark, _ = line.partition(_MARK)
-        if not begins or (mark and not line):
+        for rank, text in _REPORT_LINE.findall(line):
+            self.failures.setdefault(int(rank), []).append(text)
+        line, marker, _ = line.partition(_MARKER)
+        if not begins or (marker and not line):
             return line
-        return self._of_horovod(line) if self._has_prefixes else self._of_mpi(line)
+        return self._filter_horovod(line) if self._has_prefixes else self._filter_mpi(line)
 
-    def _of_horovod(self, line: str) -> str:
+    def _filter_horovod(self, line: str) -> str:
         prefix = _PREFIX.match(line)
-        self._is_own = not prefix and (self._is_own or bool(_OF_HOROVOD.match(line)))
-        if self._is_own:
-            self.own_words.append(line)
+        self._in_launcher_message = not prefix and (self._in_launcher_message or bool(_HOROVOD_FAILED.match(line)))
+        if self._in_launcher_message:
+            self.launcher_lines.append(line)
             return ""
         return line[prefix.end() :] if prefix else line
 
-    def _of_mpi(self, line: str) -> str:
-        """A rule waits for the line after it, which says whose it is."""
+    def _filter_mpi(self, line: str) -> str:
+        """Holds a rule back until the next line shows whether it is mpirun's or the script's."""
         is_rule = line.startswith(_RULE)
-        if self._is_own:
-            self.own_words.append(line)
-            self._is_own = not is_rule
+        if self._in_launcher_message:
+            self.launcher_lines.append(line)
+            self._in_launcher_message = not is_rule
             return ""
         rule, self._rule = self._rule, ""
-        if rule and _FAILED.match(line):
-            self._is_own = True
-            self.own_words += [rule, line]
+        if rule and _MPI_FAILED.match(line):
+            self._in_launcher_message = True
+            self.launcher_lines += [rule, line]
             return ""
         if is_rule:
             self._rule = line
@@ -92,28 +92,23 @@ class Output:
 
 
 def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
-    """Says which ranks failed, and the last lines that they told, if the reason was not shown before."""
-    lines = {_of_any_rank(line) for line in shown.split("\n")}
-    told, text = {line for line in lines if _ERROR.match(line)}, ""
-    for rank, (ending, *said) in sorted(failures.items()):
-        reason = _of_any_rank(_find_reason(said))
+    """Lists the failed ranks, each with its last lines unless its error was already shown."""
+    lines = {_OWN_RANK.sub("RANK=", line) for line in shown.split("\n")}
+    reported, text = {line for line in lines if _ERROR.match(line)}, ""
+    for rank, (ending, *tail) in sorted(failures.items()):
+        reason = _OWN_RANK.sub("RANK=", _find_reason(tail))
         text += f"Rank {rank} on {ending}"
-        if reason in told:
+        if reason in reported:
             text += ", for the same reason.\n"
         elif not reason or reason in lines:
             text += ".\n"
         else:
-            text += ". It said last:\n" + "".join(f"    {line}\n" for line in said)
-            told.add(reason)
+            text += ". Its last output:\n" + "".join(f"    {line}\n" for line in tail)
+            reported.add(reason)
     return text
 
 
-def _of_any_rank(line: str) -> str:
-    """As others say it, whose launcher's variables have other numbers."""
-    return _OWN_RANK.sub("RANK=", line)
-
-
-def _find_reason(said: Sequence[str]) -> str:
+def _find_reason(tail: Sequence[str]) -> str:
     """The line that names the error, or the last one."""
-    lines = [line for line in reversed(said) if line.strip()]
+    lines = [line for line in reversed(tail) if line.strip()]
     return next((line for line in lines if _ERROR.match(line)), lines[0] if lines else "")

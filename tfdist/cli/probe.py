@@ -1,8 +1,8 @@
-"""What each rank of `tfdist check` runs: a sum, and what the network between the ranks does.
+"""The program that each rank of `tfdist check` runs: a timed all-reduce.
 
     mpirun -np 2 python -m tfdist.cli.probe
 
-Rank 0 prints one line, MARK and then JSON.
+Rank 0 prints one line, RESULT_PREFIX followed by JSON.
 """
 
 import json
@@ -10,20 +10,41 @@ import pathlib
 import statistics
 import sys
 import time
-from typing import Any
+from typing import TypedDict
 
 import numpy as np
 
 from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 
-MARK = "tfdist-probe "
+RESULT_PREFIX = "tfdist-probe "
 _SUM_BYTES = 2**23
 _REPEATS = 5
 
 
-def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> list[dict[str, Any]]:
-    """The network interfaces of this host that are up, without loopback; the rate is 0 where the driver does not tell it."""
+class Interface(TypedDict):
+    """A network interface."""
+
+    name: str
+    mtu_bytes: int
+    rate_mbit: int  # 0 if the driver does not report it
+
+
+class ProbeResult(TypedDict):
+    """The outcome of the probe; the keys appear in `tfdist check --json`."""
+
+    engine: str  # the backend
+    sums_by: str  # the library beneath it
+    ranks: int
+    sum_is_right: bool
+    sum_s: float  # the median time of an all-reduce of `sum_bytes`
+    sum_bytes: int
+    bytes_per_s: float  # sent by a rank, assuming a ring
+    hosts: dict[str, list[Interface]]
+
+
+def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> list[Interface]:
+    """The network interfaces of this host that are up, without loopback."""
     paths = [path for path in sorted(folder.glob("*")) if path.name != "lo" and _read(path / "operstate") == "up"]
     return [
         {"name": path.name, "mtu_bytes": int(_read(path / "mtu") or 0), "rate_mbit": max(0, int(_read(path / "speed") or 0))}
@@ -31,13 +52,8 @@ def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> li
     ]
 
 
-def probe(communicator: Communicator) -> dict[str, Any]:
-    """Sums some times; returns what came of it, which is the same on all ranks.
-
-    Returns:
-        `backend`, the library that it `sums_by`, the number of `ranks`, `sum_is_right`, `sum_s` for `sum_bytes` (median of 5),
-        `bytes_per_s` that leave a rank if it sums by a ring, and the interfaces of the `hosts` by their names.
-    """
+def probe(communicator: Communicator) -> ProbeResult:
+    """Times a few all-reduces, and checks their result."""
     import tensorflow as tf
 
     control, backend = communicator
@@ -46,9 +62,9 @@ def probe(communicator: Communicator) -> dict[str, Any]:
     times_s = []
     for index in range(_REPEATS):
         control.all_gather_array(np.zeros([1], np.int64))
-        begin_s = time.perf_counter()
+        start_s = time.perf_counter()
         total = backend.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
-        times_s.append(time.perf_counter() - begin_s)
+        times_s.append(time.perf_counter() - start_s)
     sum_s = statistics.median(times_s)
     return {
         "engine": backend.name,
@@ -63,15 +79,14 @@ def probe(communicator: Communicator) -> dict[str, Any]:
 
 
 def _library(backend: str) -> str:
-    """What the engine is built on."""
     if backend == "horovod":
         return "NCCL" if sys.modules["horovod.tensorflow"].nccl_built() else "Gloo"
     if backend == "mpi":
         return str(sys.modules["mpi4py.MPI"].Get_library_version().split(",")[0])
-    return "TCP" if backend == "tensorflow" else "nothing"
+    return "TCP" if backend == "tcp" else "nothing"
 
 
-def _gather_hosts(control: ControlPlane) -> dict[str, list[dict[str, Any]]]:
+def _gather_hosts(control: ControlPlane) -> dict[str, list[Interface]]:
     line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
     lines = control.all_gather_array(line).tobytes().splitlines()
     return dict(zip(control.all_gather_host_names(), map(json.loads, lines), strict=True))
@@ -87,9 +102,9 @@ def _read(path: pathlib.Path) -> str:
 def main() -> None:
     """Runs on each rank."""
     communicator = create_communicator()
-    found = probe(communicator)
+    result = probe(communicator)
     if communicator.control.rank == 0:
-        sys.stdout.write(MARK + json.dumps(found) + "\n")
+        sys.stdout.write(RESULT_PREFIX + json.dumps(result) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""What `tfdist run` starts in each process of a job: the script, whose last lines are kept on ranks other than 0.
+"""The wrapper that `tfdist run` starts around the script in each process.
 
 rank 0    the script writes to the terminal
-others    its last lines are told to `tfdist run` if it fails; that it waits for other ranks is told at once
-          it writes to the terminal once the ranks before it are lost
+others    its last lines are reported if it fails; warnings that it waits for other ranks are shown at once;
+          it writes to the terminal once all lower ranks are lost
 """
 
 import collections
@@ -16,70 +16,71 @@ import sys
 import tempfile
 import threading
 import time
-from typing import Any, IO
+from typing import IO
 
 from tfdist.cli.output import encode_failure, MAX_LINES
 from tfdist.cluster.launch import FAILED_AFTER, Launch, LEFT_OUT, read_launch, SAVES
 
 _LINE_LENGTH = 2_000
-_GRACE_S = 0.5  # when this process ends, mpirun ends rank 0, which may be about to say the same
+_GRACE_S = 0.5  # when this process exits, mpirun kills rank 0, which may be about to print the same error
 _AT_ONCE = re.compile(r"Rank \d+ has waited")
-_IS_FIRST = re.compile(r"\d+ ranks go on after [\d.]+ s\.")  # written by the first of them
+_IS_FIRST = re.compile(r"\d+ ranks go on after [\d.]+ s\.")  # logged by the lowest remaining rank
 
 
 def main() -> None:
-    """Runs the command that follows, and ends as it does."""
+    """Runs the command in `sys.argv`, and exits with its code."""
     launch = read_launch(os.environ)
     rank = launch.rank if launch else 0
-    outputs: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"} if rank else {}
-    saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")  # a script is not told its own exit code
-    child = subprocess.Popen(sys.argv[1:], env={**os.environ, SAVES: saves}, preexec_fn=end_with_parent, **outputs)
-    was_ended = _pass_on(child, launch)
-    last: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
-    reader = threading.Thread(target=_keep, args=(child.stdout, last), daemon=True)
+    stdout, stderr = (subprocess.PIPE, subprocess.STDOUT) if rank else (None, None)
+    saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")  # a script cannot see its own exit code
+    environ = {**os.environ, SAVES: saves}
+    child = subprocess.Popen(sys.argv[1:], env=environ, preexec_fn=end_with_parent, stdout=stdout, stderr=stderr, errors="replace")
+    was_terminated = _forward_signals(child, launch)
+    tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
+    reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
-    code = child.wait(float("inf"))  # so it polls: Python handles a signal only when this thread wakes
-    reader.join(1)  # what the script has left running may hold its output
-    if code and not was_ended:
-        sys.stderr.buffer.write(encode_failure(rank, socket.gethostname(), code, list(last)))
+    code = child.wait(float("inf"))  # so it polls: Python handles a signal only when the main thread wakes
+    reader.join(1)  # a child that outlives the script may hold the pipe open
+    if code and not was_terminated:
+        sys.stderr.buffer.write(encode_failure(rank, socket.gethostname(), code, list(tail)))
         sys.stderr.flush()
         time.sleep(_GRACE_S if rank else 0)
     if os.path.exists(saves):
         os.remove(saves)
-        code = FAILED_AFTER if code not in (0, LEFT_OUT) and not was_ended else code
+        code = FAILED_AFTER if code not in (0, LEFT_OUT) and not was_terminated else code
     sys.exit(code if code >= 0 else 128 - code)
 
 
 def end_with_parent() -> None:
-    """Has Linux end this process when its parent ends, which may be killed."""
+    """Has Linux terminate this process when its parent dies, even by SIGKILL."""
     if sys.platform == "linux":
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
 
 
-def _pass_on(child: subprocess.Popen[Any], launch: Launch | None) -> list[int]:
-    """Hands what ends this process to the script; returns a list of the signals that came."""
-    came: list[int] = []
+def _forward_signals(child: subprocess.Popen[str], launch: Launch | None) -> list[int]:
+    """Forwards signals to the script; returns the list in which terminating ones are recorded."""
+    received: list[int] = []
 
-    def end(number: int, frame: Any) -> None:
-        came.append(number)
+    def end(number: int, frame: object) -> None:
+        received.append(number)
         child.send_signal(number)
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
-    # By these a script may save, as Slurm asks for. Other launchers than ours send them to the script as well.
-    is_ours = launch is not None and launch.backend == "tensorflow"
+    # Slurm asks a script to checkpoint with these. Other launchers than ours send them to the script themselves.
+    is_ours = launch is not None and launch.backend == "tcp"
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda number, frame: child.send_signal(number) if is_ours else None)
-    return came
+    return received
 
 
-def _keep(stream: IO[str] | None, last: collections.deque[str]) -> None:
+def _collect_tail(stream: IO[str] | None, tail: collections.deque[str]) -> None:
     if stream is None:
         return
     is_first = False
     while line := stream.readline(_LINE_LENGTH):
-        last.append(line.rstrip())
+        tail.append(line.rstrip())
         is_first = is_first or bool(_IS_FIRST.search(line))
         if is_first or _AT_ONCE.search(line):
             sys.stderr.write(line)

@@ -15,38 +15,39 @@ import typer
 
 from tfdist.cli.follow import follow, remove_stale_session
 from tfdist.cli.places import first_hosts
-from tfdist.cli.start import choose_launcher, command, Job, read_hostfile, remarks, script_words
+from tfdist.cli.start import choose_launcher, command, Job, read_hostfile, remarks, script_argv
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.launch import KEY
 from tfdist.cluster.slurm import read_allocation
+from tfdist.errors import InvalidArgumentError
 
-# Of TensorFlow's C++ parts: warnings and errors, not how it was built. To them, each rank that is lost is worth 90 lines.
+# TF_CPP_MIN_LOG_LEVEL: hide the build notes, and in elastic jobs also the 90 lines of warnings for each lost rank.
 _WARNINGS, _ERRORS = "1", "2"
 
 
 def run(
-    words: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script, and what it is given.")],
-    processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Processes in all; 0: one a slot of -H.")] = 0,
-    min_processes: Annotated[int, typer.Option("--min-np", min=0, help="Go on when some are lost, while so many are left.")] = 0,
+    argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
+    processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Total processes; 0: one per slot of -H.")] = 0,
+    min_processes: Annotated[int, typer.Option("--min-np", min=0, help="Survive lost workers, while so many remain.")] = 0,
     max_processes: Annotated[
-        int, typer.Option("--max-np", min=0, help="With --min-np: start more, and others for those lost, up to so many.")
+        int, typer.Option("--max-np", min=0, help="With --min-np: add and replace workers, up to so many.")
     ] = 0,
     host_script: Annotated[
-        str, typer.Option("--host-discovery-script", help="With --max-np: prints where, a line for each host, as a:2.")
+        str, typer.Option("--host-discovery-script", help="With --max-np: prints the hosts, one per line, as a:2.")
     ] = "",
     patience_s: Annotated[
-        float, typer.Option("--drop-slow-s", min=0, help="With --min-np: go on without who keeps others waiting so many seconds.")
+        float, typer.Option("--drop-slow-s", min=0, help="With --min-np: drop a worker that stalls the others for so many seconds.")
     ] = 0,
     hosts: Annotated[str, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")] = "",
-    hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file of hosts, a line each: a slots=2.")] = None,
+    hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file of hosts, one per line: a slots=2.")] = None,
     launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
     interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
     ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
-    all_output: Annotated[bool, typer.Option("--all-output", help="Show what every rank writes, not rank 0 alone.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the command and end.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the command as JSON and end.")] = False,
+    all_output: Annotated[bool, typer.Option("--all-output", help="Show the output of every rank, not only rank 0.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the command and exit.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the command as JSON and exit.")] = False,
 ) -> None:
-    """Start a script on several processes, by mpirun, horovodrun or TensorFlow's TF_CONFIG.
+    """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
 
     tfdist run -np 2 train.py --epochs 3
     """
@@ -55,14 +56,14 @@ def run(
         names = names or read_allocation(os.environ, processes)
         if host_script and not names:
             names, processes = first_hosts(host_script, processes, min_processes, max_processes)
-        job = Job(processes, names, tuple(words), interface, ssh_port, min_processes, max_processes, host_script, patience_s)
+        job = Job(processes, names, tuple(argv), interface, ssh_port, min_processes, max_processes, host_script, patience_s)
         chosen = _choose(job, launcher)
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
-    # Open MPI must see itself how a process ends that others are to go on without.
+    # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
     follows = chosen != "none" and not all_output and not (chosen == "mpirun" and job.min_processes)
-    rank_words = ("-m", "tfdist.cli.rank", *script_words(job.words, sys.executable))
-    start, variables = job_command(dataclasses.replace(job, words=rank_words) if follows else job, chosen)
+    rank_argv = ("-m", "tfdist.cli.rank", *script_argv(job.argv, sys.executable))
+    start, variables = job_command(dataclasses.replace(job, argv=rank_argv) if follows else job, chosen)
     if as_json:
         typer.echo(json.dumps({"launcher": chosen, "processes": job.size, "command": start, "environ": variables}, indent=1))
         return
@@ -72,25 +73,25 @@ def run(
     environ = {**os.environ, **variables}
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
-        typer.echo(f"WARNING: {KEY} is left out: horovodrun would write it where everybody on a host can read it.", err=True)
+        typer.echo(f"WARNING: {KEY} is not passed on: horovodrun would expose it to every user of a host.", err=True)
     if not dry_run:
         _start(job, start, environ, chosen if follows else "")
 
 
 def _start(job: Job, start: list[str], environ: dict[str, str], followed: str) -> None:
-    if job.words[0].endswith(".py") and not job.hosts and not pathlib.Path(job.words[0]).exists():
-        raise typer.BadParameter(f"There is no such script. Received: {job.words[0]}.")
+    if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
+        raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
     try:
         if followed:
             sys.exit(follow(start, environ, followed))
         remove_stale_session()
         os.execvpe(start[0], start, environ)
     except OSError as error:
-        raise typer.BadParameter(f"{start[0]} does not start: {error.strerror}.") from error
+        raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
 
 
 def job_command(job: Job, launcher: str) -> tuple[list[str], dict[str, str]]:
-    """The words and variables that start a job from this Python's environment."""
+    """The command line and the extra environment variables that start a job with this Python."""
     # mpirun gives a script a terminal, also where its output goes to a file.
     level = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
     if launcher != "none":
@@ -104,7 +105,7 @@ def job_command(job: Job, launcher: str) -> tuple[list[str], dict[str, str]]:
 
 def _read_script(job: Job) -> str:
     """The script, and the modules beside it that it imports."""
-    path = pathlib.Path(job.words[0])
+    path = pathlib.Path(job.argv[0])
     if path.suffix != ".py" or not path.is_file():
         return ""
     text = path.read_text(errors="replace")
@@ -113,14 +114,14 @@ def _read_script(job: Job) -> str:
 
 
 def find_program(name: str) -> str | None:
-    """A launcher's path: that of this Python's environment comes first. What starts "tensorflow" is a module of ours."""
+    """Finds a program, in this Python's environment first. The launcher "tensorflow" is a module that Python runs."""
     if name == "tensorflow":
         return sys.executable
     return shutil.which(name, path=os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]))
 
 
 def installed() -> dict[str, bool]:
-    """Whether each launcher is here with the package that it serves."""
+    """Whether each launcher is installed, together with its package."""
     return {name: bool(find_program(name) and importlib.util.find_spec(entry.package)) for name, entry in LAUNCHERS.items()}
 
 
@@ -128,24 +129,18 @@ def _choose(job: Job, launcher: str) -> str:
     if launcher == "auto":
         launcher = choose_launcher(job, installed(), _count_gpus())
     if launcher not in ("none", *LAUNCHERS):
-        raise ValueError(f"The launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}. Received: --launcher {launcher}.")
+        raise InvalidArgumentError(f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.", launcher=launcher)
     if job.min_processes and launcher not in ("tensorflow", "mpirun"):
-        raise ValueError(
-            "This launcher ends all processes when one is lost: leave out --launcher. Received: --min-np "
-            f"{job.min_processes}, --launcher {launcher}."
-        )
+        message = "This launcher stops all processes when one is lost: omit --launcher."
+        raise InvalidArgumentError(message, launcher=launcher, min_np=job.min_processes)
     if launcher == "mpirun" and (job.max_processes or job.patience_s):
-        raise ValueError(
-            "By mpirun, processes can be lost, but none can join, and none that lives can be left out: leave out --launcher, or "
-            f"these. Received: --launcher mpirun, --max-np {job.max_processes}, --drop-slow-s {job.patience_s:g}."
-        )
+        message = "mpirun survives lost workers, but cannot add or drop any: omit --launcher, or --max-np and --drop-slow-s."
+        raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes, drop_slow_s=job.patience_s)
     if launcher == "none" and job.size > 1:
-        raise ValueError(f"Without a launcher there is one process. Received: --launcher none, {job.size} processes.")
+        raise InvalidArgumentError("Several processes need a launcher.", launcher=launcher, np=job.size)
     if launcher == "tensorflow" and job.interface:
-        raise ValueError(
-            "This launcher connects hosts by the addresses that -H names: give those of the network that you want. Received: "
-            f"--launcher tensorflow, --interface {job.interface}."
-        )
+        message = "This launcher takes no --interface: give -H the addresses of the network to use."
+        raise InvalidArgumentError(message, launcher=launcher, interface=job.interface)
     return launcher
 
 

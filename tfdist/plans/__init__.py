@@ -1,1 +1,1 @@
-"""Which rank sends what to whom, in which buckets, and how long it takes: plans that import nothing but NumPy."""
+"""Collective schedules, gradient buckets and cost models, as pure functions on NumPy."""

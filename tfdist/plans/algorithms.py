@@ -1,4 +1,4 @@
-"""The algorithms by name."""
+"""The all-reduce algorithms by name."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -11,7 +11,6 @@ from tfdist.plans.plan import on_all, Plan
 from tfdist.plans.ring import ring
 
 Hosts = Sequence[Sequence[int]]
-
 
 PLANS: dict[str, Callable[[Hosts, int], Plan]] = {
     "ring": functools.partial(on_all, ring),

@@ -1,4 +1,4 @@
-"""Binary blocks: halving and doubling for any number of ranks without sending a byte twice."""
+"""Binary blocks all-reduce: halving and doubling for any number of ranks, without sending a byte twice."""
 
 import itertools
 
@@ -9,7 +9,7 @@ from tfdist.plans.plan import in_each, Plan, shard_bounds, side_by_side, there_a
 
 
 def binary_blocks(size: int, length: int) -> Plan:
-    """Sums an array over all ranks that are split into blocks of a power of two, 600 = 512 + 64 + 16 + 8.
+    """All-reduce of `length` elements over p = `size` ranks, split into blocks of powers of two: 600 = 512 + 64 + 16 + 8.
 
     ```
     p = 6 = 4 + 2, shards A B C D; the large block is ranks 0 to 3, the small one 4 and 5
@@ -23,14 +23,10 @@ def binary_blocks(size: int, length: int) -> Plan:
     p = 4: one block, which is `halving_doubling`
     ```
 
-    A block sends to the next larger one when it has the sums of all smaller ones, which is no later than that one is ready.
+    A block sends to the next larger one once it has the sums of all smaller ones, so the larger block never waits.
 
     Cost, with q the largest block: `2 lg q` rounds, and 2 more if there are several blocks; `2(p - 1) * length` elements over all
-    ranks, as by a ring. The fold of `halving_doubling` sends up to `length` more from a rank, but each rank a single message more.
-
-    Args:
-        size: The number of ranks p.
-        length: The elements of the array.
+    ranks, like a ring. The fold of `halving_doubling` sends up to `length` more from a rank, but each rank a single message more.
 
     Example:
         >>> blocks(600)
@@ -52,10 +48,10 @@ def blocks(size: int) -> list[int]:
 
 
 def _between(small: range, large: range, size: int, length: int) -> Plan:
-    """Each rank of a small block sends its shard, in pieces, to those of the next larger one that keep them, when that is ready."""
+    """Sends the shards of a small block, in pieces, to their owners in the next larger block, after that block's halving."""
     pieces = shard_of(np.arange(len(large)), len(large))
     owners = np.argsort(shard_of(np.arange(len(small)), len(small)))[pieces * len(small) // len(large)]
     bounds = shard_bounds(length, len(large))
-    made = transfers(small.start + owners, np.array(large), bounds[pieces], bounds[pieces + 1], add=True)
+    pieces_sent = transfers(small.start + owners, np.array(large), bounds[pieces], bounds[pieces + 1], add=True)
     halvings = len(large).bit_length() - 1
-    return Plan(size, length, lambda: iter([*[np.empty(0, TRANSFER)] * halvings, made]))
+    return Plan(size, length, lambda: iter([*[np.empty(0, TRANSFER)] * halvings, pieces_sent]))

@@ -1,4 +1,4 @@
-"""Which gradients travel together."""
+"""Gradient bucketing: which gradients are all-reduced together."""
 
 import bisect
 import itertools
@@ -10,10 +10,10 @@ _LEAST_BUCKETS = 8
 
 
 def plan_gradients(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES) -> list[list[int]]:
-    """The buckets of a step: short ones at both ends, and at most an eighth of all in each.
+    """Plans the buckets of a step: small ones at both ends, and at most an eighth of all bytes in each.
 
-    Reverse layer order is the order in which a backward pass makes gradients. `benchmarks/backward.py` measures that, and how much
-    earlier a sum would end whose buckets were planned from the measurement.
+    A backward pass produces gradients in reverse layer order. `benchmarks/backward.py` measures that, and how much earlier the
+    all-reduce would end with buckets planned from the measured order.
 
     Example:
         >>> plan_gradients([2**20] * 4, ["float32"] * 4)
@@ -23,7 +23,7 @@ def plan_gradients(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_byt
 
 
 def full_bytes(total_bytes: int, fusion_bytes: int) -> int:
-    """When a bucket is full: the last one is sent when the backward pass has ended, and should be a small part of all."""
+    """The bucket capacity. The last bucket cannot overlap with the backward pass, so it should be a small part of the total."""
     return min(fusion_bytes, max(_SMALL_BYTES, total_bytes // _LEAST_BUCKETS))
 
 
@@ -37,16 +37,15 @@ def plan_buckets(
     """Groups tensors, given in layer order, into buckets that are reduced as one message each.
 
     ```
-    layer          1        2        3        4         backward makes the gradient of layer 4 first
+    layer          1        2        3        4         backward produces the gradient of layer 4 first
     sizes_bytes   [40,      8,       8,       8]        fusion_bytes = 16
     buckets       [[3, 2],           [1], [0]]          reverse order; what exceeds the threshold goes alone
                     8+8               8    40
     ```
 
     A bucket holds one dtype, and at most `fusion_bytes` unless a single tensor is larger. Tensors of several dtypes fill one open
-    bucket for each dtype; buckets are ordered by their first tensor. The wire is idle until the first bucket is full: that one
-    takes no more tensors once it holds `first_bytes`. Nothing is computed any more while the last one travels: its last tensors, up
-    to `last_bytes`, follow the others.
+    bucket for each dtype; buckets are ordered by their first tensor. The network is idle until the first bucket is full, so that
+    one closes at `first_bytes`. No computation overlaps with the last bucket, so its final `last_bytes` are split off.
 
     Example:
         >>> plan_buckets([8, 8, 8, 8], ["float32"] * 4, fusion_bytes=32, last_bytes=8)

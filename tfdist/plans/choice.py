@@ -1,4 +1,4 @@
-"""Which algorithm is predicted to be the fastest."""
+"""Selects the all-reduce algorithm by predicted time."""
 
 import functools
 from collections.abc import Sequence
@@ -7,9 +7,9 @@ from tfdist.plans.algorithms import names_for, PLANS
 from tfdist.plans.cost import Network, Profile, profile
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=256)  # pure, and slow for thousands of ranks
 def profile_of(name: str, hosts: tuple[tuple[int, ...], ...]) -> Profile:
-    """The profile of an algorithm on some hosts."""
+    """The traffic profile of an algorithm on these hosts."""
     return profile(PLANS[name](hosts, 64 * sum(map(len, hosts))), hosts)
 
 
@@ -24,11 +24,11 @@ def predict_s(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network)
         'halving_doubling'
     """
     key = tuple(tuple(ranks) for ranks in hosts)
-    # Hybrid is a rule of thumb between two of the others; by prediction each bucket gets the better one itself.
+    # Hybrid is a rule of thumb between two of the others; the prediction picks the better one for each bucket anyway.
     return {name: profile_of(name, key).time_s(size_bytes, network) for name in names_for(hosts) if name != "hybrid"}
 
 
 def choose(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network) -> str:
-    """The algorithm with the least predicted time; of equals, the first in `PLANS`."""
+    """The algorithm with the lowest predicted time; ties go to the first in `PLANS`."""
     times_s = predict_s(hosts, size_bytes, network)
     return min(times_s, key=lambda name: times_s[name])

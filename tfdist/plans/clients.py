@@ -1,4 +1,4 @@
-"""Which clients train in a round, and on which rank."""
+"""Client sampling for federated averaging, and the assignment of clients to ranks."""
 
 from collections.abc import Mapping
 
@@ -8,14 +8,14 @@ from tfdist.plans.deal import deal
 
 
 def draw_clients(num_clients: int, fraction: float, seed: int, round_number: int) -> list[int]:
-    """The clients that take part in a round; the same wherever it is asked, one at least."""
+    """Samples the clients of a round: at least one, and the same on every rank."""
     count = max(1, round(fraction * num_clients))
     drawn = np.random.default_rng([seed, round_number]).choice(num_clients, count, replace=False)
     return sorted(drawn.tolist())
 
 
 def deal_clients(steps: Mapping[int, int], size: int) -> list[list[int]]:
-    """Deals clients out to so many ranks by the steps that each takes; see `deal`.
+    """Assigns clients to `size` ranks, balancing their numbers of steps.
 
     Example:
         >>> deal_clients({0: 2, 1: 5, 2: 3, 3: 1}, size=2)

@@ -1,4 +1,4 @@
-"""How long a plan takes, by a model with few constants."""
+"""The alpha-beta-gamma cost model of collective schedules."""
 
 from __future__ import annotations
 
@@ -7,49 +7,34 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.plan import Plan
 
 
 @dataclasses.dataclass(frozen=True)
 class Link:
-    """What a message costs on one level: inside a host, or across.
+    """The latency and bandwidth of one level of the network: inside a host, or across hosts."""
 
-    Args:
-        latency_s: The time of a round whose messages are empty, in seconds.
-        bytes_per_s: What passes in one direction while as much passes in the other: per rank inside, per host across.
-    """
-
-    latency_s: float
-    bytes_per_s: float
+    latency_s: float  # of a round of empty messages
+    bytes_per_s: float  # each way, in full duplex: per rank inside a host, per host across hosts
 
 
 @dataclasses.dataclass(frozen=True)
 class Network:
-    """The constants of the model.
+    """The constants of the cost model."""
 
-    Args:
-        inside: Between ranks of one host.
-        across: Between hosts.
-        add_bytes_per_s: What a rank adds of received data, in bytes a second.
-        chunk_bytes: What is added at once; the rest of an addition is hidden behind receiving. Defaults to 1 MiB.
-    """
-
-    inside: Link
-    across: Link
-    add_bytes_per_s: float
-    chunk_bytes: int = 2**20
+    inside: Link  # between ranks of one host
+    across: Link  # between hosts
+    add_bytes_per_s: float  # how fast a rank adds received data
+    chunk_bytes: int = 2**20  # added at once; all chunks but the last overlap with receiving
 
     def to_dict(self) -> dict[str, object]:
-        """Plain values, for a file."""
+        """Converts to plain values, for JSON."""
         return dataclasses.asdict(self)
 
     @classmethod
     def from_dict(cls, values: dict[str, dict[str, float]]) -> Network:
-        """The network that `to_dict` describes.
-
-        Raises:
-            ValueError: If a value is missing, unknown or not positive.
-        """
+        """The inverse of `to_dict`; raises `InvalidArgumentError` if a value is missing, unknown or out of range."""
         try:
             links = {name: Link(**values[name]) for name in ("inside", "across")}
             network = cls(**{**values, **links})  # type: ignore[arg-type]
@@ -57,18 +42,18 @@ class Network:
             if min(rates) <= 0 or min(network.inside.latency_s, network.across.latency_s) < 0:
                 raise ValueError("rates must be positive and latencies not negative")
         except (KeyError, TypeError, ValueError) as error:
-            wanted = "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and perhaps chunk_bytes"
-            raise ValueError(f"A network has {wanted}: {error}. Received: {values}.") from error
+            wanted = "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and optionally chunk_bytes"
+            raise InvalidArgumentError(f"A network needs {wanted}: {error}.", network=values) from error
         return network
 
 
 @dataclasses.dataclass(frozen=True)
 class Profile:
-    """What the busiest rank, or host, does in each round of a plan, as parts of the array's length."""
+    """The load of the busiest rank or host in each round of a plan, as fractions of the array's length."""
 
-    inside: np.ndarray  # what one rank sends, or receives, inside its host
-    across: np.ndarray  # what all ranks of one host send, or receive
-    added: np.ndarray  # what one rank adds
+    inside: np.ndarray  # sent or received by one rank inside its host
+    across: np.ndarray  # sent or received by one host
+    added: np.ndarray  # added by one rank
 
     def time_s(self, size_bytes: float, network: Network) -> float:
         """The predicted time of the plan for an array of some size.
@@ -79,7 +64,7 @@ class Profile:
         ```
 
         Reference:
-            Thakur, Rabenseifner and Gropp 2005, section 3: alpha, beta and gamma. Here there is one alpha and beta a level, ranks
+            Thakur, Rabenseifner and Gropp 2005, section 3: alpha, beta and gamma. Here each level has its alpha and beta, ranks
             of a host share its link, and all but the last chunk of an addition is hidden.
         """
         latency_s = np.where(self.across > 0, network.across.latency_s, np.where(self.inside > 0, network.inside.latency_s, 0))
@@ -90,7 +75,7 @@ class Profile:
 
 
 def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
-    """Measures a plan; make it for at least as many elements as ranks, or rounds look shorter than they are.
+    """Profiles a plan. It needs at least as many elements as ranks, or its rounds look shorter than they are.
 
     Example:
         >>> from tfdist.plans.ring import ring
@@ -100,8 +85,8 @@ def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
     host_of = np.empty(plan.size, np.int64)
     for number, ranks in enumerate(hosts):
         host_of[list(ranks)] = number
-    rows = [_busiest(transfers, host_of, plan.size, len(hosts)) for transfers in plan]
-    return Profile(*np.array(rows, np.float64).reshape(-1, 3).T / max(1, plan.length))
+    loads = [_busiest(transfers, host_of, plan.size, len(hosts)) for transfers in plan]
+    return Profile(*np.array(loads, np.float64).reshape(-1, 3).T / max(1, plan.length))
 
 
 def _busiest(transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: int) -> tuple[float, float, float]:
@@ -110,11 +95,11 @@ def _busiest(transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: i
     leaves = host_of[source] != host_of[destination]
     inside, across, added = lengths * ~leaves, lengths * leaves, lengths * transfers["add"]
     return (
-        max(_most(source, inside, size), _most(destination, inside, size)),
-        max(_most(host_of[source], across, num_hosts), _most(host_of[destination], across, num_hosts)),
-        _most(destination, added, size),
+        max(_max_total(source, inside, size), _max_total(destination, inside, size)),
+        max(_max_total(host_of[source], across, num_hosts), _max_total(host_of[destination], across, num_hosts)),
+        _max_total(destination, added, size),
     )
 
 
-def _most(place: np.ndarray, amount: np.ndarray, count: int) -> float:
-    return float(np.bincount(place, amount, count).max())
+def _max_total(index: np.ndarray, amount: np.ndarray, count: int) -> float:
+    return float(np.bincount(index, amount, count).max())

@@ -1,13 +1,13 @@
-"""Who works on what, where each thing is done once."""
+"""Load balancing by longest processing time first (LPT)."""
 
 from collections.abc import Sequence
 
 
 def deal(costs: Sequence[float], ranks: int) -> list[int]:
-    """Gives each thing to one rank, so that the busiest has at most 4/3 - 1/(3 ranks) of what the best deal gives it.
+    """Assigns each item to a rank; the highest load is at most 4/3 - 1/(3 ranks) times the optimum.
 
     ```
-    costs [8, 7, 6, 5, 4]        largest first, each to the rank that has least:    rank 0  8 + 5 + 4
+    costs [8, 7, 6, 5, 4]        largest first, each to the least loaded rank:      rank 0  8 + 5 + 4
                                                                                     rank 1  7 + 6
     ```
 

@@ -1,4 +1,4 @@
-"""Sums of a few numbers, in as few rounds as there can be."""
+"""Recursive doubling: the latency-optimal all-reduce, for a few numbers."""
 
 from typing import NamedTuple
 
@@ -6,24 +6,24 @@ from tfdist.plans.cost import Network
 
 
 class Turn(NamedTuple):
-    """What a rank does in a round."""
+    """One round of one rank."""
 
-    to: int | None  # whom it tells what it has
-    of: int | None  # whom it hears
-    adds: bool = True  # what it hears to what it has; else that takes its place
+    to: int | None  # the rank to send the partial sum to
+    of: int | None  # the rank to receive from
+    adds: bool = True  # whether the received value is added to the partial sum, or replaces it
 
 
 def doubling(rank: int, size: int) -> list[Turn]:
-    """How a rank gets the sum of what all have: each round doubles the ranks of which it has.
+    """The rounds of one rank; each doubles the number of ranks that its partial sum covers.
 
     ```
-    6 ranks     4 > 0  5 > 1     those above the greatest power of two tell one below it
-                0 = 1  2 = 3     each pair exchanges what it has
+    6 ranks     4 > 0  5 > 1     ranks above the greatest power of two send to one below it
+                0 = 1  2 = 3     each pair exchanges partial sums
                 0 = 2  1 = 3
-                0 > 4  1 > 5     and hear the sum
+                0 > 4  1 > 5     and receive the result
     ```
 
-    These are log2(size) turns for a power of two, else at most log2(size) + 2.
+    That is log2(size) rounds for a power of two, else at most log2(size) + 2.
 
     Reference:
         Thakur, Rabenseifner and Gropp 2005, section 4.1, recursive doubling.
@@ -38,7 +38,7 @@ def doubling(rank: int, size: int) -> list[Turn]:
 
 
 def doubling_s(size: int, ranks_per_host: int, network: Network) -> float:
-    """How long it takes, predicted from the latencies, since the numbers are few; neighbours are on one host.
+    """Predicts its time from latencies alone, since messages are tiny; neighbouring ranks share a host.
 
     Example:
         >>> from tfdist.plans.cost import Link

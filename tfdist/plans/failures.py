@@ -1,21 +1,16 @@
-"""What failures cost a job that starts again from its last checkpoint."""
+"""The cost of failures for a job that restarts from its last checkpoint, or is elastic."""
 
 import math
 from typing import NamedTuple
 
 
 class Failures(NamedTuple):
-    """What is known of a job and its machines; failures strike at random, each rank by itself.
-
-    ```
-    M = mtbf_s / ranks              a job fails when any of its ranks does
-    ```
-    """
+    """A failure model: ranks fail independently and at random, so the job's mean time between failures is M = mtbf_s / ranks."""
 
     ranks: int
     mtbf_s: float  # the mean time between two failures of one rank
-    write_s: float  # how long training stands still for a checkpoint
-    restart_s: float  # from a failure until training goes on from the file
+    write_s: float  # how long training pauses for a checkpoint
+    restart_s: float  # from a failure until training resumes from the checkpoint
 
     @property
     def job_mtbf_s(self) -> float:
@@ -24,7 +19,7 @@ class Failures(NamedTuple):
 
     @property
     def interval_s(self) -> float:
-        """The time between two checkpoints that costs the least.
+        """The optimal checkpoint interval.
 
         ```
         tau = sqrt(2 C M) (1 + sqrt(C / 2M) / 3 + (C / 2M) / 9) - C,  or M where C >= 2M
@@ -43,13 +38,13 @@ class Failures(NamedTuple):
         return math.sqrt(2 * write_s * mean_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - write_s
 
     def slowdown(self, interval_s: float) -> float:
-        """How many times as long a training takes as without failures and checkpoints; infinite if it would hardly ever end.
+        """Training time relative to a run without failures and checkpoints; infinite if it would practically never end.
 
         ```
         M exp(R / M) (exp((tau + C) / M) - 1) / tau
         ```
 
-        Daly (2006), with tau = `interval_s`: failures during a restart, or while a file is written, are counted.
+        Daly (2006), with tau = `interval_s`: failures during a restart, or while a checkpoint is written, are counted.
         """
         mean_s = self.job_mtbf_s
         try:
@@ -58,10 +53,10 @@ class Failures(NamedTuple):
             return math.inf
 
     def slowdown_in_place(self, pause_s: float) -> float:
-        """The same for a job that goes on without the rank that is lost, until another one has come.
+        """The slowdown of an elastic job, which continues without a lost rank until its replacement joins.
 
         ```
-        exp((pause + R / ranks) / M)       all stand still until the step is done again, and one of them is missing for R
+        exp((pause + R / ranks) / M)       all ranks pause until the step is retried, and one rank is missing for R
         ```
         """
         try:

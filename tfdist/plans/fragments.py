@@ -1,10 +1,10 @@
-"""Parts of a model that are exchanged in turns."""
+"""Model fragments that are synchronized one after the other."""
 
 from collections.abc import Sequence
 
 
 def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
-    """Cuts a list of weights into so many neighbourhoods of about the same size; fewer if there are fewer weights.
+    """Splits a list of weights into `count` contiguous fragments of similar size; fewer if there are fewer weights.
 
     Example:
         >>> plan_fragments([4, 4, 2, 6, 8], count=3)
@@ -23,7 +23,7 @@ def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
 
 
 def count_turns(steps: int, every_steps: int, fragments: int) -> int:
-    """How many fragments have had their turn after so many steps.
+    """The number of fragment synchronizations that are due after `steps` steps.
 
     Example:
         >>> [count_turns(steps, every_steps=6, fragments=4) for steps in range(7)]

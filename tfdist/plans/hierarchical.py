@@ -1,16 +1,17 @@
-"""Hierarchical plans: inside the hosts first, then across, since the wire between hosts is the slow part."""
+"""Hierarchical all-reduce: inside the hosts first, then across them, since the network between hosts is the slow part."""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.plan import in_each, in_turn, Plan, shard_bounds, side_by_side, transfers
 from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
 def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
-    """Sums an array over all ranks: reduce-scatter in each host, all-reduce of each shard across hosts, all-gather in each host.
+    """All-reduce in three phases: reduce-scatter in each host, all-reduce of each shard across hosts, all-gather in each host.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B
@@ -25,16 +26,13 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[
     inside    rings of 3
     ```
 
-    Cost, with k ranks a host: `2(k - 1) + 2(p/k - 1)` rounds ; a rank sends
-    `2(length / k)(1 - k/p)` elements across, so a host's link carries what one rank alone would have sent.
+    Cost, with k ranks per host: `2(k - 1) + 2(p/k - 1)` rounds; a rank sends `2(length / k)(1 - k/p)` elements across, so a
+    host's link carries what one rank alone would have sent.
 
     Args:
-        hosts: The ranks of each host; all hosts have the same number.
+        hosts: The ranks of each host; all need the same number, while `hierarchical_master` takes any.
         length: The elements of the array.
-        across: Makes the all-reduce between hosts, of their number and a length. Defaults to `ring`.
-
-    Raises:
-        ValueError: If hosts have different numbers of ranks; `hierarchical_master` takes any.
+        across: Creates the all-reduce between hosts, from their number and a length. Defaults to `ring`.
 
     Example:
         >>> len(hierarchical([[0, 1], [2, 3]], 8).rounds())
@@ -46,9 +44,9 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[
     """
     per_host = len(hosts[0])
     if any(len(ranks) != per_host for ranks in hosts):
-        raise ValueError(
-            "Each shard needs a rank on every host, so all hosts must run the same number; use algorithm='hierarchical_master' for "
-            f"others. Received: ranks a host={[len(ranks) for ranks in hosts]}."
+        raise InvalidArgumentError(
+            "algorithm='hierarchical' needs the same number of ranks on every host; use algorithm='hierarchical_master'.",
+            ranks_per_host=[len(ranks) for ranks in hosts],
         )
     shards = itertools.pairwise(shard_bounds(length, per_host).tolist())
     between = [
@@ -59,7 +57,7 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[
 
 
 def hierarchical_master(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
-    """Sums an array over all ranks: to a master in each host, all-reduce among masters, and back.
+    """All-reduce in three phases: reduce to a master in each host, all-reduce among the masters, broadcast in each host.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B
@@ -75,13 +73,9 @@ def hierarchical_master(hosts: Sequence[Sequence[int]], length: int, across: Cal
     from the master   0 -B> 1, 0 -C> 2 (3 likewise), then rings of 3
     ```
 
-    Cost, with k ranks a host: `4(k - 1) + 2(p/k - 1)` rounds ; a master sends `2 length (1 - k/p)` elements
-    across.
+    Cost, with k ranks per host: `4(k - 1) + 2(p/k - 1)` rounds; a master sends `2 length (1 - k/p)` elements across.
 
-    Args:
-        hosts: The ranks of each host; the first of each is its master. Hosts may have different numbers.
-        length: The elements of the array.
-        across: Makes the all-reduce among the masters, of their number and a length. Defaults to `ring`.
+    The arguments are those of `hierarchical`, but hosts may have different numbers of ranks. The first of each is its master.
 
     Example:
         >>> len(hierarchical_master([[0, 1], [2, 3]], 8).rounds())
@@ -103,7 +97,7 @@ def _from_master(size: int, length: int) -> Plan:
 
 
 def _one_by_one(size: int, length: int, *, to_master: bool) -> Plan:
-    """Rank 0 gets each other rank's shard, or gives it to that rank, one a round."""
+    """Gathers the shards to rank 0, or scatters them from it, one per round."""
 
     def rounds() -> Iterator[np.ndarray]:
         bounds = shard_bounds(length, size)

@@ -1,4 +1,4 @@
-"""Hybrid: few rounds for small buckets, a flat ring for large ones."""
+"""Hybrid all-reduce: few rounds for small buckets, a flat ring for large ones."""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,7 @@ from tfdist.plans.ring import ring
 
 
 def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) -> Plan:
-    """Sums a small array by `hierarchical_master`, whose rounds are few, and a large one by `ring`, which spreads its bytes.
+    """All-reduces a small array by `hierarchical_master`, which has few rounds, and a large one by `ring`, which spreads the load.
 
     ```
     p = 4, hosts (0 1) (2 3), or p = 6, hosts (0 1 2) (3 4 5)
@@ -16,11 +16,8 @@ def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) 
     length >  threshold      the drawing of ring, 0 > 1 > 2 ... > 0, so that one link enters and one leaves each host
     ```
 
-    Args:
-        hosts: The ranks of each host.
-        length: The elements of the array.
-        threshold: The largest array that is small, in elements. Defaults to 2**18, 1 MiB of float32; `tfdist plan` prints where the
-            two times cross on a given network, and `algorithm="auto"` goes by that.
+    `threshold` is in elements, and defaults to 1 MiB of float32. `tfdist plan` prints where the two times cross on a given network,
+    and `algorithm="auto"` chooses by that prediction.
 
     Example:
         >>> len(hybrid([[0, 1], [2, 3]], 8, threshold=4).rounds())

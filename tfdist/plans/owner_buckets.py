@@ -1,23 +1,23 @@
-"""Which gradients travel together where each is needed by one rank."""
+"""Gradient bucketing for reduce-scatter, where each gradient goes to its owning rank only."""
 
 from collections.abc import Sequence
 
-_MOST_PADDING = 1.05
+_MAX_PADDING = 1.05
 
 
 def plan_owner_buckets(
     sizes_bytes: Sequence[int], dtypes: Sequence[str], owners: Sequence[int], fusion_bytes: int
 ) -> list[list[int]]:
-    """Groups tensors, given in layer order, into buckets of one dtype in which all owners have parts of about the same size.
+    """Groups tensors, given in layer order, into buckets of one dtype in which all owners have shards of similar size.
 
     ```
     owner         0   0   1   1
-    sizes_bytes  [8,  8,  8,  8]      a reduce-scatter gives each rank as much, so a bucket is as long as its
-    buckets      [[3, 1], [2, 0]]     longest part for each of them: [3, 2] would send 16 bytes for nothing
+    sizes_bytes  [8,  8,  8,  8]      a reduce-scatter gives each rank equally much, so all shards are padded
+    buckets      [[3, 1], [2, 0]]     to the longest one: [3, 2] would send 16 bytes of padding
     ```
 
-    Each tensor is added to the part that is the shortest, the last one of its owner first, since backward makes that first. A
-    bucket is full when it has `fusion_bytes`, and what is sent is no more than 1.05 x what is in it.
+    The shortest shard takes its owner's last remaining tensor, which the backward pass produces first. A bucket is full once it has
+    `fusion_bytes` and at most 5 % of padding.
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
@@ -28,14 +28,14 @@ def plan_owner_buckets(
 
 
 def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: int) -> list[int]:
-    """Takes a bucket's tensors from what owners have left."""
+    """Removes the tensors of one bucket from the owners' remaining ones."""
     bucket: list[int] = []
-    parts_bytes = dict.fromkeys(left, 0)
+    shard_bytes = dict.fromkeys(left, 0)
     while any(left.values()):
-        total_bytes, sent_bytes = sum(parts_bytes.values()), max(parts_bytes.values()) * len(parts_bytes)
-        if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MOST_PADDING * total_bytes:
+        total_bytes, sent_bytes = sum(shard_bytes.values()), max(shard_bytes.values()) * len(shard_bytes)
+        if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
             break
-        owner = min((owner for owner in left if left[owner]), key=lambda owner: (parts_bytes[owner], -left[owner][-1]))
+        owner = min((owner for owner in left if left[owner]), key=lambda owner: (shard_bytes[owner], -left[owner][-1]))
         bucket.append(left[owner].pop())
-        parts_bytes[owner] += sizes_bytes[bucket[-1]]
+        shard_bytes[owner] += sizes_bytes[bucket[-1]]
     return bucket

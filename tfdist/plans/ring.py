@@ -1,4 +1,4 @@
-"""The ring: fewest bytes for any number of ranks, and the most rounds."""
+"""Ring all-reduce: the fewest bytes for any number of ranks, and the most rounds."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from tfdist.plans.plan import in_turn, Plan, shard_bounds, transfers
 
 
 def ring(size: int, length: int) -> Plan:
-    """Sums an array over all ranks by passing shards around a ring, once to add and once to hand out.
+    """All-reduce of `length` elements over p = `size` ranks: a reduce-scatter, then an all-gather around a ring.
 
     ```
     p = 4, shards A B C D                      each rank sends one shard to the next rank in each round
@@ -25,10 +25,6 @@ def ring(size: int, length: int) -> Plan:
     ```
 
     Cost: `2(p - 1)` rounds; over all ranks `2(p - 1) * length` elements, from each `2(p - 1) / p * length`.
-
-    Args:
-        size: The number of ranks p.
-        length: The elements of the array.
 
     Example:
         >>> [r.tolist() for r in ring(2, 3)]

@@ -29,25 +29,25 @@ print(strategy.size, float(model.get_weights()[0].sum()))
 """
 
 
-def start(folder, peers, place, **variables):
+def start(folder, peers, index, **variables):
     environ = launch_environ(folder) | {"XDG_STATE_HOME": str(folder), KEY: "secret", **variables}
-    command = ["tfdist", "member", "--peers", ",".join(peers), "--address", peers[place], "train.py"]
+    command = ["tfdist", "member", "--peers", ",".join(peers), "--address", peers[index], "train.py"]
     return subprocess.Popen(command, env=environ, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def run(folder, peers, script):
     """The exit codes of members that run a script which needs no TensorFlow."""
     (folder / "train.py").write_text(script)
-    members = [start(folder, peers, place) for place in range(len(peers))]
+    members = [start(folder, peers, index) for index in range(len(peers))]
     try:
-        told = [member.communicate(timeout=100) for member in members]
+        outputs = [member.communicate(timeout=100) for member in members]
     finally:
         for member in members:
             member.kill()
-    return [member.returncode for member in members], told
+    return [member.returncode for member in members], outputs
 
 
-def test_a_run_begins_again_until_it_comes_to_its_end(tmp_path):
+def test_a_run_restarts_until_it_finishes(tmp_path):
     """First all fail, as by an error in the script; then too few are left; then one has more to do than the others."""
     peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
     failing = """
@@ -57,8 +57,8 @@ while len(glob.glob("* fails")) < 3:
     time.sleep(0.1)
 raise SystemExit(1)
 """
-    codes, told = run(tmp_path, peers, failing)
-    assert codes == [1, 1, 1], told
+    codes, outputs = run(tmp_path, peers, failing)
+    assert codes == [1, 1, 1], outputs
     script = """
 import json, os, pathlib, time
 number = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
@@ -68,33 +68,33 @@ if len(numbers("has lost the others")) < 3:
     pathlib.Path(f"{number} has lost the others").touch()
     raise SystemExit(75)
 pathlib.Path(f"{number} trains").touch()
-while len(numbers("trains")) < 3:  # as processes wait for each other that train
+while len(numbers("trains")) < 3:  # as training workers wait for each other
     time.sleep(0.1)
 time.sleep(8 * (number == min(numbers("trains"))))
 pathlib.Path(f"{number} has saved").touch()
 """
-    codes, told = run(tmp_path, peers, script)
-    assert codes == [0, 0, 0], told
+    codes, outputs = run(tmp_path, peers, script)
+    assert codes == [0, 0, 0], outputs
     assert len(list(tmp_path.glob("* has saved"))) == 3
 
 
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
-def test_the_others_go_on_without_any_one_of_them(tmp_path):
+def test_training_survives_the_loss_of_any_member(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    members = [start(tmp_path, peers, place) for place in range(3)]
+    members = [start(tmp_path, peers, index) for index in range(3)]
     try:
         end_s = time.monotonic() + 60
         while len(list(tmp_path.glob("* of 3"))) < 3 and time.monotonic() < end_s:
             time.sleep(0.1)
         members[0].send_signal(signal.SIGKILL)
-        told = [member.communicate(timeout=90) for member in members]
+        outputs = [member.communicate(timeout=90) for member in members]
     finally:
         for member in members:
             member.kill()
-    assert [member.returncode for member in members] == [-signal.SIGKILL, 0, 0], told
-    assert told[1][0] == told[2][0]
-    assert told[1][0].startswith("2 ")
+    assert [member.returncode for member in members] == [-signal.SIGKILL, 0, 0], outputs
+    assert outputs[1][0] == outputs[2][0]
+    assert outputs[1][0].startswith("2 ")
 
 
 def test_members_need_a_key(tmp_path):
@@ -103,16 +103,16 @@ def test_members_need_a_key(tmp_path):
     assert member.returncode == 2
 
 
-def test_a_member_says_whom_it_waits_for_and_that_its_port_is_taken(tmp_path):
+def test_a_member_reports_missing_peers_and_a_port_in_use(tmp_path):
     (tmp_path / "train.py").touch()
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]
     first = start(tmp_path, peers, 0)
     try:
-        assert f"There: {peers[0]} of {peers[0]}, {peers[1]}" in first.stderr.readline()
+        assert f"Reachable: {peers[0]} of {peers[0]}, {peers[1]}" in first.stderr.readline()
         second = start(tmp_path, peers, 0)
-        said = second.communicate(timeout=60)[1]
-        assert "this member runs already" in " ".join(said.replace("│", " ").split())
-        assert "Traceback" not in said
+        error = second.communicate(timeout=60)[1]
+        assert "this member already runs" in " ".join(error.replace("│", " ").split())
+        assert "Traceback" not in error
     finally:
         first.kill()
         first.communicate()

@@ -1,4 +1,4 @@
-"""What members agree on, change by change."""
+"""The roster's state machine, change by change."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,27 +13,27 @@ def after(*changes):
     return roster
 
 
-def test_a_run_begins_with_what_was_offered_and_others_join_it():
+def test_a_run_starts_with_the_offered_workers_and_later_ones_join():
     roster = after(
         ("offer", "b", "b:2"), ("offer", "a", "a:1"), ("begin", 1, ["a", "b"]), ("begin", 1, ["b"]), ("offer", "c", "c:3")
     )
     assert roster.addresses == ["a:1", "b:2", "c:3"]
     assert roster.founders == 2
-    assert [roster.place(address) for address in ("a:1", "c:3", "d:4")] == [0, 2, None]
+    assert [roster.index_of(address) for address in ("a:1", "c:3", "d:4")] == [0, 2, None]
 
 
-def test_who_was_not_there_when_it_began_must_offer_again():
+def test_a_member_that_missed_the_start_must_offer_again():
     roster = after(("offer", "a", "a:1"), ("offer", "b", "b:2"), ("begin", 1, ["a"]))
     assert roster.addresses == ["a:1"]
     assert roster.offered == {}
 
 
-def test_a_process_in_place_of_another_has_a_number_of_its_own():
+def test_a_replacement_worker_gets_a_new_index():
     roster = after(("offer", "a", "a:1"), ("begin", 1, ["a"]), ("leave", "a"), ("offer", "a", "a:5"))
-    assert [roster.place(address) for address in ("a:1", "a:5")] == [0, 1]
+    assert [roster.index_of(address) for address in ("a:1", "a:5")] == [0, 1]
 
 
-def test_a_run_is_over_when_none_is_left_whose_member_is_there():
+def test_a_run_is_over_when_no_reachable_member_has_a_worker():
     begun = ("offer", "a", "a:1"), ("offer", "b", "b:2"), ("begin", 1, ["a", "b"])
     assert not after(*begun, ("leave", "a")).is_over(lambda member: True)
     assert after(*begun, ("leave", "a")).is_over(lambda member: member != "b")
@@ -41,7 +41,7 @@ def test_a_run_is_over_when_none_is_left_whose_member_is_there():
     assert not after(*begun[:2]).is_over(lambda member: True)
 
 
-def test_the_next_run_begins_anew_once():
+def test_renew_is_idempotent():
     roster = after(
         ("offer", "a", "a:1"), ("begin", 1, ["a"]), ("renew", 1), ("offer", "a", "a:2"), ("renew", 1), ("begin", 1, ["a"])
     )
@@ -62,7 +62,7 @@ CHANGES = st.one_of(
 
 
 @given(st.lists(CHANGES, max_size=30))
-def test_numbers_never_change_while_a_run_lasts(changes):
+def test_indices_never_change_during_a_run(changes):
     roster = Roster()
     for name, *arguments in changes:
         before = roster.run, list(roster.addresses)

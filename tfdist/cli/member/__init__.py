@@ -1,1 +1,1 @@
-"""`tfdist member`: processes that train together, with nobody above them."""
+"""`tfdist member`: elastic training without a central launcher."""

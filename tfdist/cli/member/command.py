@@ -1,4 +1,4 @@
-"""`tfdist member`: one of several processes that train together, with nobody above them."""
+"""`tfdist member`: runs one of several peers that train together without a central launcher."""
 
 import os
 import pathlib
@@ -10,69 +10,65 @@ from typing import Annotated
 
 import typer
 
-from tfdist.cli.start import script_words
+from tfdist.cli.start import script_argv
 from tfdist.cluster.launch import KEY, secret
+from tfdist.errors import InvalidArgumentError
 
 
 def member(
-    words: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script, and what it is given.")],
-    peers: Annotated[str, typer.Option(help="All members that have a vote, as a:7000,b:7000,c:7000; the same on each.")],
-    address: Annotated[str, typer.Option(help="Which of them this one is; one more, if it is none of them.")] = "",
-    least: Annotated[int, typer.Option("--min-np", min=0, help="Train while so many processes are there; 0: a majority.")] = 0,
+    argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
+    peers: Annotated[str, typer.Option(help="All voting members, as a:7000,b:7000,c:7000; the same on each.")],
+    address: Annotated[str, typer.Option(help="This member's address; one outside --peers has no vote.")] = "",
+    min_ranks: Annotated[int, typer.Option("--min-np", min=0, help="Train while so many workers remain; 0: a majority.")] = 0,
 ) -> None:
-    """Train with other machines, on each of which the same command runs, and none of which is needed.
+    """Train with other machines that run the same command; any one of them may fail.
 
     TFDIST_KEY=$(cat job.key) tfdist member --peers a:7000,b:7000,c:7000 train.py
     """
     try:
-        places = parse_peers(peers)
-        mine = address or find_own(places)
+        addresses = parse_peers(peers)
+        own = address or find_own(addresses)
         if not secret(os.environ):
-            raise ValueError(
-                f"Members must share a key, or anybody could join them: set {KEY} to the same secret on each. Received: none."
-            )
-        code = _run(mine, places, least or len(places) // 2 + 1, script_words(words, sys.executable))
+            raise InvalidArgumentError(f"Members must share a key, or anybody could join: set {KEY} to the same secret on each.")
+        code = _run(own, addresses, min_ranks or len(addresses) // 2 + 1, script_argv(argv, sys.executable))
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     sys.exit(code if code >= 0 else 128 - code)
 
 
-def _run(address: str, peers: Sequence[str], least: int, words: Sequence[str]) -> int:
+def _run(address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]) -> int:
     try:
         from tfdist.cli.member.log import Log
         from tfdist.cli.member.member import Member
     except ImportError as error:
-        raise ValueError(f"Members need pysyncobj and cryptography: pip install 'tfdist[member]' ({error}).") from error
+        raise typer.BadParameter(f"Members need pysyncobj and cryptography: pip install 'tfdist[member]' ({error}).") from error
     folder = pathlib.Path(os.environ.get("XDG_STATE_HOME", "~/.local/state")).expanduser() / "tfdist"
     job = zlib.crc32(" ".join(sorted(peers)).encode())
     log = Log(address, peers, secret(os.environ), folder / f"{address.replace(':', '-')}-{job:x}.log")
     try:
-        return Member(log, address, peers, least, words).run()
+        return Member(log, address, peers, min_ranks, argv).run()
     finally:
         log.destroy()
 
 
 def parse_peers(text: str) -> tuple[str, ...]:
-    """The addresses of members."""
+    """Parses and checks `--peers`."""
     peers = tuple(filter(None, text.split(",")))
     wrong = [peer for peer in peers if not (peer.rpartition(":")[0] and peer.rpartition(":")[2].isdecimal())]
     if wrong or len(set(peers)) < max(len(peers), 1):
-        raise ValueError(f"Each member needs an address of its own, as host:port. Received: --peers {text}.")
+        raise InvalidArgumentError("Each member in --peers needs a distinct address, as host:port.", peers=text)
     return peers
 
 
 def find_own(peers: Sequence[str]) -> str:
-    """The member that this machine is."""
-    here = [peer for peer in peers if _is_here(peer.rpartition(":")[0])]
-    if len(here) != 1:
-        raise ValueError(
-            "Which member this machine is cannot be told by its addresses: say so by --address. Received: "
-            f"--peers {','.join(peers)}, of which these are here: {', '.join(here) or 'none'}."
-        )
-    return here[0]
+    """The peer whose host is this machine."""
+    local = [peer for peer in peers if _is_local(peer.rpartition(":")[0])]
+    if len(local) != 1:
+        raise InvalidArgumentError("Cannot tell which peer this machine is: pass --address.", peers=peers, local_peers=local)
+    return local[0]
 
 
-def _is_here(host: str) -> bool:
+def _is_local(host: str) -> bool:
     try:
         socket.create_server((socket.gethostbyname(host), 0)).close()
     except OSError:

@@ -1,6 +1,5 @@
-"""What a member does: it has a process that trains, as long as a majority of members is there."""
+"""A member, which supervises one worker while a majority of members is reachable."""
 
-import json
 import logging
 import os
 import pathlib
@@ -11,94 +10,89 @@ from collections.abc import Sequence
 
 from tfdist.cli.member.log import Log
 from tfdist.cli.rank import end_with_parent
-from tfdist.cli.workers import end_processes
-from tfdist.cluster.launch import JOINED, JOINING, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
+from tfdist.cli.workers import end_processes, worker_environ
+from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
 from tfdist.comm.backends.tcp.ports import free_ports
 
 _log = logging.getLogger(__name__)
 
-_GATHER_S = 10.0  # for those who are late
-_ALONE_S = 60.0
-_TELL_S = 10.0
-_SAVING_S = 600.0  # of a process that can do nothing else, since too few are left
-_LONGEST_REST_S = 60.0
+_GATHER_S = 10.0  # how long a run waits for late members
+_MAJORITY_TIMEOUT_S = 60.0
+_LOG_EVERY_S = 10.0
+_SAVING_S = 600.0  # for a worker to checkpoint, when too few remain
+_MAX_BACKOFF_S = 60.0
 _LINGER_S = 3.0
 _PAUSE_S = 0.05
-_AGAIN = (TOO_FEW, NOBODY_LEFT, LEFT_OUT)
+_RETRY_CODES = (TOO_FEW, NOBODY_LEFT, LEFT_OUT)
 
 
 class Member:
-    """Starts a process when a run begins, or for one that is at work; and another one if it fails.
+    """Starts a worker for a new or ongoing run, and replaces it if it fails.
 
     ```
-    the process ends well            so does the member
-    by an error of its own           so does the member
-    is killed, or has lost
-    the others                       the member offers another one
-    the others begin another run     the process is ended, and another one offered
+    the worker exits with 0, or by its own error      so does the member
+    it is killed, or loses its peers                  the member offers a new worker
+    the others start another run                      the worker is stopped, and a new one offered
     ```
 
-    Below `least` processes, training ends until there are more. `words` start one.
+    With fewer than `min_ranks` workers, training stops until there are more.
     """
 
-    def __init__(self, log: Log, address: str, peers: Sequence[str], least: int, words: Sequence[str]) -> None:
-        self._log, self._address, self._peers, self._least, self._words = log, address, peers, least, list(words)
+    def __init__(self, log: Log, address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]) -> None:
+        self._log, self._address, self._peers, self._min_ranks, self._argv = log, address, peers, min_ranks, list(argv)
         self._roster = log.roster
-        self._run = 0  # the last one in which it has taken part
+        self._run = 0  # the last run that it took part in
 
     def run(self) -> int:
         """Returns the exit code of training."""
         self._await_majority()
-        self._log.change("leave", self._address)  # it may have been started before
-        rest_s = 1.0
-        while (place := self._take_place()) is not None:
-            code = self._train(*place)
+        self._log.change("leave", self._address)  # this member may have been restarted
+        backoff_s = 1.0
+        while (task := self._offer_worker()) is not None:
+            code = self._train(*task)
             if code == 0:
                 self._log.change("end", self._run)
-                time.sleep(_LINGER_S)  # the others must hear so
+                time.sleep(_LINGER_S)  # until the others have received the change
                 return 0
             self._log.change("leave", self._address)
-            if 0 < code < 128 and code not in _AGAIN:
+            if 0 < code < 128 and code not in _RETRY_CODES:
                 return code
-            _log.warning("Another process comes in %g s, since this one ended with code %d.", rest_s, code)
-            time.sleep(rest_s)
-            rest_s = min(2 * rest_s, _LONGEST_REST_S)
+            _log.warning("Starting a new worker in %g s, since this one ended with code %d.", backoff_s, code)
+            time.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
         return 0
 
     def _await_majority(self) -> None:
-        begun_s = told_s = time.monotonic()
+        start_s = logged_s = time.monotonic()
         while not self._log.has_majority:
-            if time.monotonic() - begun_s > _ALONE_S:
-                raise TimeoutError(
-                    f"A majority of the members must be there, with the same --peers and the same key, within {_ALONE_S:g} s. "
-                    f"Received: {self._there()}."
-                )
-            told_s = self._tell_waiting(told_s)
+            if time.monotonic() - start_s > _MAJORITY_TIMEOUT_S:
+                raise TimeoutError(f"No majority within {_MAJORITY_TIMEOUT_S:g} s. {self._describe_peers()}")
+            logged_s = self._log_waiting(logged_s)
             time.sleep(_PAUSE_S)
 
-    def _there(self) -> str:
-        there = [peer for peer in self._peers if peer == self._address or self._log.is_there(peer)]
-        return f"{', '.join(there) or 'none'} of {', '.join(self._peers)}"
+    def _describe_peers(self) -> str:
+        reachable = [peer for peer in self._peers if peer == self._address or self._log.is_reachable(peer)]
+        return f"Members need the same --peers and key. Reachable: {', '.join(reachable) or 'none'} of {', '.join(self._peers)}."
 
-    def _tell_waiting(self, told_s: float) -> float:
-        """Says at times what this member waits for; returns when it did."""
-        if time.monotonic() - told_s < _TELL_S:
-            return told_s
-        _log.warning("This member waits for a majority, of the same --peers and the same key. There: %s.", self._there())
+    def _log_waiting(self, logged_s: float) -> float:
+        """Logs periodically that this member is waiting; returns the time of the last message."""
+        if time.monotonic() - logged_s < _LOG_EVERY_S:
+            return logged_s
+        _log.warning("Waiting for a majority. %s", self._describe_peers())
         return time.monotonic()
 
-    def _take_place(self) -> tuple[str, int] | None:
-        """Offers a process, and waits until it can start; returns its address and number, None if no other one is needed."""
-        offered, since_s, told_s = "", 0.0, time.monotonic()
+    def _offer_worker(self) -> tuple[str, int] | None:
+        """Offers a worker and waits until it can start; returns its address and task index, or None if training is over."""
+        offered, since_s, logged_s = "", 0.0, time.monotonic()
         while not self._run or self._roster.ended < self._run:
             now_s, run = time.monotonic(), self._roster.run
-            number = self._roster.place(offered)
-            if number is not None:
+            index = self._roster.index_of(offered)
+            if index is not None:
                 self._run = run
-                return offered, number
+                return offered, index
             if not self._log.has_majority:
-                told_s = self._tell_waiting(told_s)
-            elif self._roster.is_over(self._log.is_there):
+                logged_s = self._log_waiting(logged_s)
+            elif self._roster.is_over(self._log.is_reachable):
                 self._log.change("renew", run)
             elif offered not in self._roster.offered.values():
                 offered, since_s = f"{self._address.rpartition(':')[0]}:{free_ports(1)[0]}", now_s
@@ -109,17 +103,17 @@ class Member:
         return None
 
     def _founders(self, waited_s: float) -> list[str]:
-        """Those with whom a run can begin: all, or after a while enough."""
-        ready = sorted(member for member in self._roster.offered if member == self._address or self._log.is_there(member))
-        is_enough = set(self._peers) <= set(ready) or (waited_s > _GATHER_S and len(ready) >= self._least)
+        """The members to start a run with: all, or after a while enough of them."""
+        ready = sorted(member for member in self._roster.offered if member == self._address or self._log.is_reachable(member))
+        is_enough = set(self._peers) <= set(ready) or (waited_s > _GATHER_S and len(ready) >= self._min_ranks)
         return ready if is_enough else []
 
-    def _train(self, address: str, number: int) -> int:
-        """Runs a process to its end, or until others begin without it; returns its exit code."""
+    def _train(self, address: str, index: int) -> int:
+        """Runs a worker until it exits, or the others start a run without it; returns its exit code."""
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
-            environ = {**os.environ, **self._variables(number), JOINED: str(joined)}
-            process = subprocess.Popen(self._words, env=environ, preexec_fn=end_with_parent)
+            environ = {**os.environ, **self._variables(index), JOINED: str(joined)}
+            process = subprocess.Popen(self._argv, env=environ, preexec_fn=end_with_parent)
             seen_s = time.monotonic()
             while process.poll() is None:
                 time.sleep(_PAUSE_S)
@@ -128,17 +122,15 @@ class Member:
                 if self._log.has_majority:
                     seen_s = time.monotonic()
                 is_left_out = self._roster.run != self._run or time.monotonic() - seen_s > _SAVING_S
-                # When the others have come to the end, they leave; this one may still have something to write.
+                # The others also leave when training has finished; then this worker may still be saving.
                 if is_left_out and self._roster.ended < self._run:
-                    _log.warning("The others go on without this member: its process is ended.")
+                    _log.warning("The others continue without this member: stopping its worker.")
                     end_processes([process], 0)
                     return LEFT_OUT
             return process.returncode
 
-    def _variables(self, number: int) -> dict[str, str]:
-        """What a process must know."""
+    def _variables(self, index: int) -> dict[str, str]:
         founders = self._roster.founders
-        workers = self._roster.addresses[: max(founders, number + 1)]
-        config = {"cluster": {"worker": workers}, "task": {"type": "worker", "index": number}}
-        guest = {JOINING: "1"} if number >= founders else {}
-        return {"TF_CONFIG": json.dumps(config), MIN_RANKS: str(self._least), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2", **guest}
+        workers = self._roster.addresses[: max(founders, index + 1)]
+        settings = {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
+        return worker_environ(workers, index, is_joining=index >= founders) | settings

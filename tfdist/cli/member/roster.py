@@ -1,23 +1,23 @@
-"""Who trains: what members agree on, one change after the other."""
+"""The replicated state machine that records which workers train."""
 
 from collections.abc import Callable, Iterable
 
 
 class Roster:
-    """The processes of a job, which members offer; every change makes the same of it on all of them.
+    """The workers of a job. Changes are deterministic, and their method names are stored in the Raft journal.
 
     ```
-    members offer processes      until all have, or enough of them
-    a run begins                 with these, in order; who is offered later joins it
-    none of them is left         members offer processes for the next run
+    members offer workers        until all have, or enough of them
+    a run starts                 with these, in order; workers offered later join it
+    no worker is left            members offer workers for the next run
     ```
 
     Attributes:
         run: The number of this run, from 1.
-        offered: What waits for it to begin: the address of a process, by its member.
-        addresses: Those who train or have trained, in the order in which they came; none before the run begins.
-        founders: How many of them began together.
-        ended: The last run that has come to its end.
+        offered: The address of each member's worker, while they wait for the run to start.
+        addresses: All current and former workers of the run, in order of arrival; empty before it starts.
+        founders: How many of them started together.
+        ended: The last run that has finished.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Roster:
         self._owners = dict[str, str]()
 
     def offer(self, member: str, address: str) -> None:
-        """Offers a member's process, in place of the one that it had."""
+        """Offers a member's worker, replacing its previous one."""
         if self.ended == self.run:
             self.renew(self.run)
         self.leave(member)
@@ -41,35 +41,35 @@ class Roster:
             self.offered[member] = address
 
     def begin(self, run: int, members: Iterable[str]) -> None:
-        """Lets a run begin with what some members have offered; not for the second time."""
+        """Starts a run with the workers of these members; idempotent."""
         if run == self.run and not self.founders:
             self._owners = {self.offered[member]: member for member in members if member in self.offered}
             self.addresses, self.offered = list(self._owners), {}
             self.founders = len(self.addresses)
 
     def join(self, member: str, address: str) -> None:
-        """Notes that a process which was offered later has joined the others."""
+        """Records that a worker offered after the start has joined."""
         if address in self.addresses:
             self._owners[address] = member
 
     def leave(self, member: str) -> None:
-        """Notes that a member's process has ended."""
+        """Records that a member's worker has exited."""
         self._owners = {address: owner for address, owner in self._owners.items() if owner != member}
 
     def end(self, run: int) -> None:
-        """Notes that a run has come to its end: no other one is needed."""
+        """Records that a run has finished, so no further one is needed."""
         self.ended = max(self.ended, run)
 
     def renew(self, run: int) -> None:
-        """Lets members begin anew, since of a run none is left; not for the second time."""
+        """Abandons a run that has no workers left, and opens the next; idempotent."""
         if run == self.run:
             self.run += 1
             self._clear()
 
-    def place(self, address: str) -> int | None:
-        """The number of a process in this run; None if it is in none."""
+    def index_of(self, address: str) -> int | None:
+        """A worker's task index in this run, or None."""
         return self.addresses.index(address) if address in self.addresses else None
 
-    def is_over(self, is_there: Callable[[str], bool]) -> bool:
-        """Whether those who have trained in a run have all ended, or are of members that are not there."""
-        return self.founders > 0 and not any(map(is_there, self._owners.values()))
+    def is_over(self, is_reachable: Callable[[str], bool]) -> bool:
+        """Whether every worker of a started run has exited, or belongs to an unreachable member."""
+        return self.founders > 0 and not any(map(is_reachable, self._owners.values()))

@@ -1,1 +1,1 @@
-"""What `tfdist plan` predicts from: a model's gradients, and the network."""
+"""The inputs of `tfdist plan`: a model's gradients and layers, the network, and measured costs."""

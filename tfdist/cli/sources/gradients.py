@@ -1,4 +1,6 @@
-"""The gradients of a model, by its name."""
+"""Loads a model by name or path, and lists its gradients."""
+
+from __future__ import annotations
 
 import difflib
 import inspect
@@ -6,32 +8,37 @@ import json
 import math
 import pathlib
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
+
+from tfdist.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from tfdist._compat.keras_version import keras
 
 _FILES = (".json", ".keras", ".h5")
 _KINDS = "A model is the name of one in keras.applications, a .keras file, or a .json file with sizes in bytes."
 
 
 def check_model(model: str) -> None:
-    """Refuses a file that is not there, or is none of a model's, before anything that takes time."""
+    """Rejects a missing file or an unknown suffix early, before anything slow."""
     path = pathlib.Path(model)
     if path.suffix in _FILES and not path.exists():
-        raise ValueError(f"There is no such file. Received: {path}.")
+        raise InvalidArgumentError("There is no such file.", model=model)
     if path.suffix and path.suffix not in _FILES:
-        raise ValueError(f"{_KINDS} Received: {model!r}.")
+        raise InvalidArgumentError(_KINDS, model=model)
 
 
 def gradient_shapes(model: str) -> list[tuple[int, ...]]:
-    """The shape of each gradient, in layer order; of a `.json` file, that of a list with as many bytes."""
+    """The shape of each gradient, in layer order; for a `.json` file, vectors of the listed sizes."""
     if not model.endswith(".json"):
         return [tuple(variable.shape) for variable in load_model(model).trainable_variables]
     try:
         shapes: list[tuple[int, ...]] = [(int(size) // 4,) for size in json.loads(pathlib.Path(model).read_text())]
         if not shapes:
-            raise ValueError("it has none")
+            raise ValueError("it is empty")
         return shapes
     except (TypeError, ValueError) as error:
-        raise ValueError(f"A .json file must be a list of the gradients' sizes in bytes. Received: {model} ({error}).") from error
+        raise InvalidArgumentError(f"A .json file must list the gradients' sizes in bytes ({error}).", model=model) from error
 
 
 def gradient_bytes(shapes: Sequence[Sequence[int]]) -> list[int]:
@@ -39,19 +46,19 @@ def gradient_bytes(shapes: Sequence[Sequence[int]]) -> list[int]:
     return [4 * math.prod(shape) for shape in shapes]
 
 
-def load_model(model: str) -> Any:
-    """The model of a file, or one of `keras.applications`, whose names may be written in small letters."""
-    import keras
+def load_model(model: str) -> keras.Model:
+    """Loads a model file, or builds a model of `keras.applications`, whose name is case-insensitive."""
+    from tfdist._compat.keras_version import keras  # it starts TensorFlow
 
     if model.endswith(".json"):
-        raise ValueError(f"A list of sizes has no layers to run. Received: {model}.")
+        raise InvalidArgumentError("A list of sizes has no layers to run.", model=model)
     if pathlib.Path(model).suffix:
         try:
             return keras.models.load_model(model, compile=False)
         except (OSError, TypeError, ValueError) as error:
-            raise ValueError(f"Keras cannot load this model: {str(error).splitlines()[0]} Received: {model}.") from error
+            raise InvalidArgumentError(f"Keras cannot load this model: {str(error).splitlines()[0]}", model=model) from error
     models = {each.lower(): each for each in dir(keras.applications) if inspect.isfunction(getattr(keras.applications, each))}
     if model.lower() not in models:
         near = [models[each] for each in difflib.get_close_matches(model.lower(), models)]
-        raise ValueError(f"{_KINDS} Received: {model!r}{'; near it: ' if near else ''}{', '.join(near)}.")
+        raise InvalidArgumentError(_KINDS + (f" Did you mean {', '.join(near)}?" if near else ""), model=model)
     return getattr(keras.applications, models[model.lower()])(weights=None)
