@@ -33,7 +33,7 @@ from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.preflight import versions
 from tfdist.strategy.reducers import create_reducers
 from tfdist.sync.base import Sync
-from tfdist.sync.policies.registry import create_sync_policy
+from tfdist.sync.policies.registry import create_sync_policy, policy_for
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +61,8 @@ class Options:
         check_known("elastic", self.elastic, (None, True, False))
         if self.sync is not None and not isinstance(self.sync, Sync):
             raise InvalidArgumentError("`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).", sync=self.sync)
+        if self.sync is not None:
+            policy_for(self.sync)  # refuses one without a policy, also in one process
         if self.fusion_bytes < 0:
             raise InvalidArgumentError("`fusion_bytes` must be 0 or more, since it is a size.", fusion_bytes=self.fusion_bytes)
 
