@@ -123,8 +123,8 @@ def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled
     """The weights and the logs of each step, by the name of the loss."""
     model, seen = Heads(losses, changes), []
     model.compile(keras.optimizers.SGD(0.1), **compiled)
-    noting = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: seen.append(dict(logs)))
-    model.fit(X[:samples], Y[:samples], batch_size=batch_size, shuffle=False, verbose=0, callbacks=[noting])
+    recorder = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: seen.append(dict(logs)))
+    model.fit(X[:samples], Y[:samples], batch_size=batch_size, shuffle=False, verbose=0, callbacks=[recorder])
     pairs = zip(losses, model.heads, strict=True)
     return {name: np.concatenate([*map(np.ravel, head.get_weights()), [each[name] for each in seen]]) for name, head in pairs}
 
@@ -132,7 +132,7 @@ def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled
 def assert_as_one_process(strategy, key, compute):
     """`compute` returns arrays by name."""
     expected = once(key, compute)
-    keras.backend.clear_session()  # one rank alone has made the reference, and layers would be numbered on
+    keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
     with strategy.scope():
         found = compute()
     assert found.keys() == expected.keys()

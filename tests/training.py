@@ -2,7 +2,6 @@
 
 import hashlib
 import pickle
-from typing import Any
 
 import keras
 import numpy as np
@@ -33,9 +32,9 @@ def some_data(rows=48, features=6, seed=0):
 
 
 class Trained:
-    """What a plain model was after training."""
+    """The picklable result of training in one process."""
 
-    def __init__(self, model: Any, history: dict[str, Any]) -> None:
+    def __init__(self, model, history):
         self.weights, self.history = model.get_weights(), history
         self.names = [variable.name for variable in model.variables]
         self.updates = int(model.optimizer.iterations.numpy())
@@ -45,14 +44,14 @@ class Trained:
 
 
 def train(strategy, build, data, *, fit=None, **compile_kwargs):
-    """Trains under the strategy, and, once for all layouts, without; returns both models, or what is left of them, and histories.
+    """Trains under the strategy, and, once for all layouts, without; returns the model, or its `Trained`, and history of both.
 
     Args:
         strategy: The strategy.
-        build: Makes the model.
+        build: Creates the model.
         data: What `fit` is given.
         fit: Its arguments.
-        **compile_kwargs: A function for each argument of `compile`, which makes it.
+        **compile_kwargs: A function for each argument of `compile`, which creates it.
     """
     return [train_ours(strategy, build, data, fit=fit, **compile_kwargs), train_plain(build, data, fit=fit, **compile_kwargs)]
 
@@ -82,7 +81,7 @@ def _compiled(build, compile_kwargs):
 
 
 def _key(model, data, fit, compile_kwargs):
-    """Says what is trained: layers, optimizer, loss, metrics, first weights, data and arguments."""
+    """The cache key of a training: layers, optimizer, loss, metrics, initial weights, data and arguments."""
 
     class Call:
         method, arguments = "fit", {}
@@ -113,5 +112,5 @@ def assert_same_training(results, tolerance=TOLERANCE):
 
 def assert_equal_on_all_ranks(strategy, arrays):
     for array in arrays:
-        rows = group_of(strategy).all_gather_stacked(np.ascontiguousarray(array))
-        assert (rows == rows[:1]).all()
+        gathered = group_of(strategy).all_gather_stacked(np.ascontiguousarray(array))
+        assert (gathered == gathered[:1]).all()

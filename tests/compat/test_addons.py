@@ -108,11 +108,11 @@ def test_addons_and_legacy_optimizers():
 
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovods_own_way_is_left_alone():
-    """Its optimizer sums on Keras 2: who uses only callbacks of this package does not train apart."""
+    """Its optimizer all-reduces on Keras 2, so a program that uses only our callbacks is not refused as undistributed."""
     hvd = importlib.import_module("horovod.tensorflow.keras")
     hvd.init()
     model = mlp()
     model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
-    scaling = LearningRateScaling(8)  # from now on Keras's methods are watched
+    scaling = LearningRateScaling(8)  # this patches Keras's methods
     history = model.fit(*some_data(), batch_size=16, verbose=0, callbacks=[scaling]).history
     assert history["learning_rate"] == pytest.approx([0.2])

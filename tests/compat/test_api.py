@@ -11,10 +11,12 @@ from typer.testing import CliRunner
 import tfdist.collectives
 from tests.compat import public_api
 from tests.compat.releases import archive, RELEASES, unpack
+from tests.errors import refused
 from tfdist._compat.deprecated import MOVED_MODULES, RENAMED_ARGUMENTS
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerHandover, OptimizerRestart, PolynomialDecay
 from tfdist.cli.app import app
+from tfdist.errors import ArgumentTypeError
 from tfdist.pipeline import schedule
 from tfdist.plans.halving_doubling import halving_doubling
 from tfdist.plans.hierarchical import hierarchical, hierarchical_master
@@ -53,7 +55,7 @@ def test_differences_are_noticed():
 
 
 @pytest.mark.skipif(not KERAS_3, reason="a class of Keras 2 does not tell its arguments")
-@pytest.mark.filterwarnings("ignore:.* is deprecated since tfdist")
+@pytest.mark.filterwarnings("ignore:.* is deprecated")
 @pytest.mark.parametrize("release", RELEASES)
 def test_nothing_public_is_missing(release):
     with archive(release) as file:
@@ -83,23 +85,36 @@ def test_an_old_argument_sets_its_successor(cls, others, old, new, value):
     assert callback.get_config()[new] == value
     with pytest.warns(DeprecationWarning, match=f"use {new}"):
         assert getattr(callback, old) == value
-    with pytest.raises(TypeError, match=f"give only `{new}`"):
+    with refused(ArgumentTypeError, **{old: value}):
         cls(**others, **{old: value, new: value})
 
 
 def test_an_old_argument_is_refused_beside_its_successor_by_position():
-    with pytest.raises(TypeError, match="give only `center_epoch`"):
+    with refused(ArgumentTypeError, center=4):
         OptimizerHandover(3, center=4)
 
 
-@pytest.mark.parametrize("old", MOVED_MODULES)
+OLD_NAMES = {
+    "tfdist.agreement": "RankMismatchError",
+    "tfdist.collectives.cost": "Network",
+    "tfdist.collectives.plan": "Plan",
+    "tfdist.run_function": "run",
+    "tfdist.topology": "Topology",
+    "tfdist.whole_program": "distribute",
+}
+
+
+@pytest.mark.parametrize("old", sorted(MOVED_MODULES.keys() - {"tfdist.collectives"}))
 def test_a_moved_module_has_the_objects_of_its_successor(old):
-    last = old.rpartition(".")[2]
-    name, module = {"cost": "Network", "plan": "Plan"}.get(last, last), importlib.import_module(old)
-    with pytest.warns(DeprecationWarning, match=f"use tfdist.plans.{last}.{name}") as caught:
-        assert getattr(module, name) is getattr(importlib.import_module(f"tfdist.plans.{last}"), name)
+    name, module = OLD_NAMES.get(old, old.rpartition(".")[2]), importlib.import_module(old)
+    with pytest.warns(DeprecationWarning, match=f"{old}.{name} is deprecated: use {MOVED_MODULES[old]}.{name}") as caught:
+        assert getattr(module, name) is getattr(importlib.import_module(MOVED_MODULES[old]), name)
     assert [warning.filename for warning in caught] == [__file__]
     assert not hasattr(module, "no_such_name")
+
+
+def test_the_strategy_keeps_its_import_path():
+    assert importlib.import_module("tfdist.strategy").HierarchicalStrategy is tfdist.HierarchicalStrategy
 
 
 def test_a_moved_module_is_an_attribute_of_its_package(monkeypatch):
@@ -108,7 +123,7 @@ def test_a_moved_module_is_an_attribute_of_its_package(monkeypatch):
 
 
 @pytest.mark.parametrize("make", [hierarchical, hierarchical_master])
-def test_hosts_sum_by_the_plan_that_is_given(make):
+def test_hosts_all_reduce_by_the_plan_that_is_given(make):
     hosts = [[0, 1], [2, 3], [4, 5], [6, 7]]
     rounds = make(hosts, 16, across=halving_doubling).rounds()
     assert len(make(hosts, 16).rounds()) - len(rounds) == 2 * (4 - 1) - 2 * 2

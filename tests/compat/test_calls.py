@@ -1,4 +1,4 @@
-"""What this package learns of a `fit` that is running, however the user came there."""
+"""The call context of a running `fit`, however it was called."""
 
 import keras
 import numpy as np
@@ -10,7 +10,7 @@ from tests.harness import Layout, on_ranks
 from tfdist import callbacks
 from tfdist._compat.keras_version import KERAS_3
 
-ROWS = np.ones((8, 3), "float32")
+X = np.ones((8, 3), "float32")
 
 
 def build(kind=keras.Sequential):
@@ -20,15 +20,15 @@ def build(kind=keras.Sequential):
 
 
 @on_ranks(Layout())
-def test_the_first_callback_may_be_made_in_the_call():
-    """Python has looked up `fit` by then; a process of its own, in which no callback was made before."""
+def test_the_first_callback_may_be_created_in_the_call():
+    """Python has looked up `fit` by then; a process of its own, in which no callback was created before."""
     model = build()
     for _ in range(2):
-        history = model.fit(ROWS, ROWS[:, :1], 4, verbose=0, callbacks=[callbacks.LearningRateScaling(2)]).history
+        history = model.fit(X, X[:, :1], 4, verbose=0, callbacks=[callbacks.LearningRateScaling(2)]).history
         assert history["learning_rate"] == pytest.approx([0.2])
 
 
-class WithItsOwnFit(keras.Sequential):
+class CustomFit(keras.Sequential):
     """Has a loop that Keras's `fit` knows nothing of, as some packages' models do."""
 
     def fit(self, x, y, callbacks):
@@ -48,16 +48,16 @@ class WithItsOwnFit(keras.Sequential):
 
 
 @on_ranks(Layout(1, 2))
-def test_a_model_may_have_a_fit_of_its_own():
+def test_a_model_may_override_fit():
     strategy = tfdist.HierarchicalStrategy()
     plain = build()
     with strategy.scope():
-        model = build(WithItsOwnFit)
+        model = build(CustomFit)
     model.set_weights(plain.get_weights())
     if KERAS_3:
         model.optimizer.build(model.trainable_variables)
-    model.fit(ROWS, ROWS[:, :1], callbacks=[callbacks.StepDecay({0: 0.5})])
+    model.fit(X, X[:, :1], callbacks=[callbacks.StepDecay({0: 0.5})])
     plain.optimizer.learning_rate = 0.05
-    plain.fit(ROWS, ROWS[:, :1], batch_size=4, shuffle=False, verbose=0)
+    plain.fit(X, X[:, :1], batch_size=4, shuffle=False, verbose=0)
     for ours, theirs in zip(model.get_weights(), plain.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)

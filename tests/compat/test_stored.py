@@ -1,4 +1,4 @@
-"""What an earlier release has stored opens, and training goes on from it as it did in that release."""
+"""What an earlier release has stored opens, and training resumes from it as it did in that release."""
 
 import json
 import logging
@@ -13,6 +13,7 @@ import tfdist
 from tests.compat import cases
 from tests.compat.releases import archive, RELEASES, unpack
 from tests.harness import Layout, on_ranks
+from tfdist.errors import CheckpointError
 
 # Processors round differently; state that is lost changes weights by 1e-3 and more.
 TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}
@@ -44,7 +45,7 @@ def assert_resumes(release, name, strategy, folder):
 
 
 @pytest.mark.parametrize(("release", "name"), list(saved_models()))
-def test_a_saved_model_trains_on(release, name, tmp_path):
+def test_a_saved_model_continues_training(release, name, tmp_path):
     model = keras.models.load_model(unpack(release, tmp_path) / f"{name}.keras")
     cases.three_steps(model, name)
     assert_close(cases.weights_of(model), json.loads((tmp_path / f"{name}.json").read_text()), name)
@@ -55,7 +56,7 @@ def test_a_saved_model_trains_on(release, name, tmp_path):
 def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     caplog.set_level(logging.WARNING, "tfdist")
     assert_resumes(release, name, tf.distribute.get_strategy() if name == "pipeline" else tfdist.HierarchicalStrategy(), tmp_path)
-    assert ("the others start without their state" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
+    assert ("tfdist 0.1.0" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -69,7 +70,7 @@ def test_checkpoints_of_two_ranks_resume():
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
     folder = unpack("0.1.0", tmp_path) / "checkpoints" / "rmsprop_to_sgd"
     model = cases.compiled(cases.network(), cases.sgd())
-    with pytest.raises(ValueError, match="another model or optimizer.* in the file, SGD here"):
+    with pytest.raises(CheckpointError, match=" in the file, SGD here"):
         model.fit(cases.dataset(), shuffle=False, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(folder)])
 
 

@@ -13,10 +13,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks, run_on_ranks
 from tests.preloaded import LEGACY_KERAS
 from tests.references import once
 from tfdist._compat.versions import name_stack
+from tfdist.errors import InvalidArgumentError, LaunchError
 
 if name_stack({"tensorflow": tf.__version__, "keras": importlib.metadata.version("keras")}) != "current":
     pytest.skip("tf_keras is tested beside the supported versions of Keras 3", allow_module_level=True)
@@ -61,9 +63,9 @@ def assert_refused(strategy, keras):
     remedy = f"TFDIST_KERAS={keras.__name__} "
     with strategy.scope():
         model, optimizer = build(keras), keras.optimizers.SGD()
-        with pytest.raises(RuntimeError, match=f"{remedy}.*`fit` of a model of `{keras.__name__}`"):
+        with pytest.raises(LaunchError, match=f"{remedy}.*package='{keras.__name__}', method='fit'"):
             fit(model, optimizer)
-    with pytest.raises(RuntimeError, match=f"{remedy}.*the optimizer SGD of `{keras.__name__}`"):
+    with pytest.raises(LaunchError, match=f"{remedy}.*package='{keras.__name__}', optimizer='SGD'"):
         strategy.run(lambda: optimizer.apply_gradients([(tf.ones(1), model.trainable_weights[-1])]))
 
 
@@ -148,7 +150,7 @@ def choices():
     for package in (keras, tf_keras):
         with mock.patch.dict(os.environ, TFDIST_KERAS=package.__name__):
             assert KerasChoice().chosen is package
-    with mock.patch.dict(os.environ, TFDIST_KERAS="2"), pytest.raises(ValueError, match="TFDIST_KERAS` must be one of"):
+    with mock.patch.dict(os.environ, TFDIST_KERAS="2"), refused(InvalidArgumentError, TFDIST_KERAS="2"):
         KerasChoice()
 
 
@@ -165,5 +167,5 @@ def test_tf_keras_imported_after_the_choice_is_refused():
 
 
 def test_another_backend_is_refused_by_name():
-    with mock.patch("keras.backend.backend", return_value="jax"), pytest.raises(RuntimeError, match="on the backend 'jax'"):
+    with mock.patch("keras.backend.backend", return_value="jax"), refused(LaunchError, backend="jax"):
         tfdist.HierarchicalStrategy()

@@ -1,4 +1,3 @@
-import importlib
 import pathlib
 import unittest
 from unittest import mock
@@ -8,6 +7,7 @@ import pytest
 import tfdist
 from tests.harness import Layout, on_ranks
 from tfdist._compat.versions import name_stack, STACKS
+from tfdist.strategy import assembly
 
 SETUP = (pathlib.Path(__file__).parents[2] / "setup.cfg").read_text()
 
@@ -44,8 +44,7 @@ def test_what_is_installed_is_what_is_tested():
 @on_ranks(Layout(1, 1))
 def test_newer_versions_are_warned_of_and_work():
     newer = {"tensorflow": "2.99.0", "keras": "3.99.0"}
-    module = importlib.import_module("tfdist.strategy")
-    with mock.patch.object(module, "versions", return_value=newer), unittest.TestCase().assertLogs("tfdist.strategy") as logs:
+    with mock.patch.object(assembly, "versions", return_value=newer), unittest.TestCase().assertLogs("tfdist.strategy") as logs:
         assert tfdist.HierarchicalStrategy().size == 1
     assert "tested with older versions" in logs.output[0]
     assert "2.99.0" in logs.output[0]

@@ -8,10 +8,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.steps import assert_as_one_process, BATCH, CHANGES, errors, GRAPH_LOSSES, logged, LOSSES, replicas, train_heads, X, Y
 from tests.training import dense
-from tfdist.errors import UnsupportedStepError
+from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 
 
 @on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
@@ -51,8 +52,7 @@ def test_the_number_of_replicas_is_recognized_wherever_it_was_read():
     assert len(decisions) == len(set(decisions)) == 3
 
 
-@on_ranks(Layout(1, 2))
-def test_what_cannot_be_decided_keeps_its_scale_and_warns():
+def check_an_undecidable_loss_keeps_its_scale_and_warns():
     strategy = tfdist.HierarchicalStrategy()
     undecidable = {
         "python_quotient": lambda y, p, layer: tf.reduce_mean(errors(y, p)) * (1.0 / replicas()),
@@ -68,8 +68,7 @@ def test_what_cannot_be_decided_keeps_its_scale_and_warns():
         assert "loss_reduction" in warnings[0]
 
 
-@on_ranks(Layout(1, 2))
-def test_a_division_by_the_length_of_one_sample():
+def check_a_division_by_the_length_of_one_sample():
     losses = {"by_length": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / len(y)}
     assert_as_one_process(tfdist.HierarchicalStrategy(), "length", lambda: train_heads(losses, samples=3, run_eagerly=True))
 
@@ -82,8 +81,7 @@ def mixed_in_a_branch(y, p, layer):
     return tf.cond(layer.bias[0] < 9, lambda: tf.reduce_mean(errors(y, p)) + tf.reduce_sum(p), lambda: 0.0)
 
 
-@on_ranks(Layout(1, 2))
-def test_a_loss_that_no_scale_makes_right_is_refused():
+def check_a_loss_that_no_scale_corrects_is_refused():
     for loss, compiled in ((contrastive, {}), (contrastive, {"run_eagerly": True}), (mixed_in_a_branch, {})):
         with tfdist.HierarchicalStrategy().scope(), pytest.raises(UnsupportedStepError, match="loss_reduction"):
             train_heads({"refused": loss}, **compiled)
@@ -94,8 +92,7 @@ def test_a_loss_that_no_scale_makes_right_is_refused():
     assert_as_one_process(tfdist.HierarchicalStrategy(), "gathered", lambda: train_heads({"gathered": gathered}, batch_size=7))
 
 
-@on_ranks(Layout(1, 2))
-def test_the_argument_overrides_the_analysis():
+def check_the_argument_overrides_the_analysis():
     def step(reduction, name):
         with tfdist.HierarchicalStrategy(loss_reduction=reduction).scope():
             return train_heads({name: LOSSES[name]}, samples=BATCH)[name]
@@ -106,8 +103,16 @@ def test_the_argument_overrides_the_analysis():
     right, summed, averaged = (step(reduction, "sum_over_constant") for reduction in ("auto", "sum", "mean"))
     np.testing.assert_allclose(summed, right, atol=1e-5)
     np.testing.assert_allclose(2 * (averaged[:-1] - start), right[:-1] - start, atol=1e-5)
-    with pytest.raises(ValueError, match="loss_reduction"):
+    with refused(InvalidArgumentError, loss_reduction="average"):
         tfdist.HierarchicalStrategy(loss_reduction="average")
+
+
+@on_ranks(Layout(1, 2))
+def test_the_limits_of_the_analysis():
+    check_an_undecidable_loss_keeps_its_scale_and_warns()
+    check_a_division_by_the_length_of_one_sample()
+    check_a_loss_that_no_scale_corrects_is_refused()
+    check_the_argument_overrides_the_analysis()
 
 
 class Penalized(keras.layers.Layer):
@@ -135,5 +140,5 @@ def test_layers_that_look_across_the_batch():
         for compiled in ({}, {"run_eagerly": True}):
             assert_as_one_process(strategy, "penalized", lambda: train(Penalized, **compiled))
     assert not warnings
-    with strategy.scope(), pytest.raises(UnsupportedStepError, match="compares samples"):
+    with strategy.scope(), pytest.raises(UnsupportedStepError, match="operation='(Batch)?MatMul"):
         train(Towers)

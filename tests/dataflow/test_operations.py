@@ -85,8 +85,6 @@ def test_what_is_followed_is_exact_and_the_rest_warns():
         assert len(warnings) == len(losses)
     assert_as_one_process(strategy, "assumed operations", lambda: train_heads(ASSUMED, samples=8))
 
-
-@on_ranks(Layout(1, 2))
-def test_a_step_that_reads_its_batch_size_is_given_it():
+    # A step that reads its static batch size is traced with it.
     losses = {"static": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / (y.shape[0] or count(y))}
     assert_as_one_process(tfdist.HierarchicalStrategy(), "static size", lambda: train_heads(losses, samples=BATCH))

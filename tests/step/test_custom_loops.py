@@ -1,4 +1,4 @@
-"""Loops of users' own, as TensorFlow's guides write them: the weights are those of one process."""
+"""Custom training loops, as TensorFlow's guides write them: the weights are those of one process."""
 
 import keras
 import numpy as np
@@ -8,12 +8,12 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import once
 
-ROWS, BATCH = 26, 8  # the last batch has 2 rows
-X = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32")
+SAMPLES, BATCH = 26, 8  # the last batch has 2 samples
+X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")
 Y = X[:, :1] * 2
 
 
-def over_what_is_around(strategy, dataset, step):
+def over_a_captured_dataset(strategy, dataset, step):
     @tf.function
     def epoch():
         total = 0.0
@@ -31,7 +31,7 @@ def over_an_argument(strategy, dataset, step):
         for batch in batches:
             total += strategy.reduce("SUM", strategy.run(step, batch), axis=None)
             count += 1
-        tf.debugging.assert_equal(count, -(-ROWS // BATCH))
+        tf.debugging.assert_equal(count, -(-SAMPLES // BATCH))
         return total
 
     return epoch(dataset)
@@ -41,7 +41,7 @@ def over_an_iterator(strategy, dataset, step):
     @tf.function
     def steps(iterator):
         total = 0.0
-        for _ in tf.range(ROWS // BATCH):
+        for _ in tf.range(SAMPLES // BATCH):
             total += strategy.reduce("SUM", strategy.run(step, next(iterator)), axis=None)
         return total
 
@@ -91,7 +91,7 @@ def trained(loop):
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_loops():
-    for loop in (over_what_is_around, over_an_argument, over_an_iterator, in_python, by_a_function_for_each_replica):
+    for loop in (over_a_captured_dataset, over_an_argument, over_an_iterator, in_python, by_a_function_for_each_replica):
         expected = once(("loops", loop.__name__), lambda loop=loop: trained(loop))
         with tfdist.HierarchicalStrategy().scope():
             found = trained(loop)
@@ -113,7 +113,7 @@ def test_what_scripts_do_around_their_steps():
     def step(batch):
         def replica(x, y):
             with tf.GradientTape() as tape:
-                # Of two views of each row, there are twice as many values.
+                # Of two views of each sample, there are twice as many values.
                 loss = tf.nn.compute_average_loss(tf.repeat((model(x) - y)[:, 0] ** 2, 2))
             optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_variables), model.trainable_variables, strict=True))
             return loss
@@ -128,5 +128,5 @@ def test_what_scripts_do_around_their_steps():
             if strategy.is_chief:
                 checkpoint.save("loop/checkpoint")
     errors = (X.sum(1) - Y[:, 0]) ** 2
-    expected = np.mean([errors[start : start + BATCH].mean() for start in range(0, ROWS, BATCH)])
+    expected = np.mean([errors[start : start + BATCH].mean() for start in range(0, SAMPLES, BATCH)])
     np.testing.assert_allclose(counted, expected, rtol=1e-5)

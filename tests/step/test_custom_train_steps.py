@@ -1,4 +1,4 @@
-"""Models that say themselves how they are trained, as Keras's guides write them for one process."""
+"""Models with a custom `train_step`, as Keras's guides write them for one process."""
 
 import keras
 import numpy as np
@@ -10,22 +10,22 @@ from tests.references import once
 from tfdist.optimizers import GradientAccumulation
 
 KERAS_3 = not keras.__version__.startswith("2.")
-ROWS, BATCH = 27, 8  # the last batch has 3 rows, which some replicas have one or none of
-X = np.random.default_rng(0).uniform(size=(ROWS, 6)).astype("float32")
+SAMPLES, BATCH = 27, 8  # the last batch has 3 samples, which some replicas have one or none of
+X = np.random.default_rng(0).uniform(size=(SAMPLES, 6)).astype("float32")
 Dense = keras.layers.Dense
 
 
-def change(optimizer, tape, loss, weights):
+def apply_gradients(optimizer, tape, loss, weights):
     optimizer.apply_gradients(zip(tape.gradient(loss, weights), weights, strict=True))
 
 
 class VariationalAutoencoder(keras.Model):
-    """Never called itself; its loss is made of means over rows."""
+    """Never called itself; its loss is made of means over samples."""
 
     def __init__(self):
         super().__init__()
-        rows, code = keras.Input((6,)), keras.Input((2,))
-        self.encoder = keras.Model(rows, [Dense(2)(rows), Dense(2)(rows)])
+        samples, code = keras.Input((6,)), keras.Input((2,))
+        self.encoder = keras.Model(samples, [Dense(2)(samples), Dense(2)(samples)])
         self.decoder = keras.Model(code, Dense(6, "sigmoid")(code))
         self.total, self.divergence = keras.metrics.Mean(name="loss"), keras.metrics.Mean(name="kl")
 
@@ -39,7 +39,7 @@ class VariationalAutoencoder(keras.Model):
             distance = tf.reduce_mean(tf.reduce_sum((data - self.decoder(mean)) ** 2, 1))
             divergence = tf.reduce_mean(tf.reduce_sum(-0.5 * (1 + variance - mean**2 - tf.exp(variance)), 1))
             loss = distance + divergence
-        change(self.optimizer, tape, loss, self.trainable_weights)
+        apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
         self.total.update_state(loss)
         self.divergence.update_state(divergence)
         return {"loss": self.total.result(), "kl": self.divergence.result()}
@@ -60,21 +60,23 @@ class Adversaries(keras.Model):
         return self.losses_seen
 
     def call(self, noise):
-        """What a user asks for, who has no rows like those that it is trained on."""
+        """Takes noise, which has another shape than the training data."""
         return self.forger(noise)
 
-    def judge(self, label, rows):
-        return tf.reduce_mean(tf.nn.sigmoid_cross_entropy_with_logits(tf.fill((tf.shape(rows)[0], 1), label), self.critic(rows)))
+    def judge(self, label, samples):
+        return tf.reduce_mean(
+            tf.nn.sigmoid_cross_entropy_with_logits(tf.fill((tf.shape(samples)[0], 1), label), self.critic(samples))
+        )
 
     def train_step(self, data):
         noise = 2 * data[:, :3] - 1
         with tf.GradientTape() as tape:
             loss = self.judge(0.0, data) + self.judge(1.0, self.forger(noise))
-        change(self.optimizers[0], tape, loss, self.critic.trainable_weights)
+        apply_gradients(self.optimizers[0], tape, loss, self.critic.trainable_weights)
         self.losses_seen[0].update_state(loss)
         with tf.GradientTape() as tape:
             loss = self.judge(0.0, self.forger(noise))
-        change(self.optimizers[1], tape, loss, self.forger.trainable_weights)
+        apply_gradients(self.optimizers[1], tape, loss, self.forger.trainable_weights)
         self.losses_seen[1].update_state(loss)
         return {metric.name: metric.result() for metric in self.losses_seen}
 
@@ -87,24 +89,24 @@ class Patient(Adversaries):
         self.optimizers[0] = GradientAccumulation(keras.optimizers.SGD(0.1), 2)
 
 
-class OwnStep(keras.Model):
+class CustomStep(keras.Model):
     """Keras's loss, in a step of its own, which returns it."""
 
     def __init__(self):
         super().__init__()
         self.layer, self.measure = Dense(6), keras.losses.MeanSquaredError()
 
-    def call(self, rows):
-        return self.layer(rows)
+    def call(self, samples):
+        return self.layer(samples)
 
     def train_step(self, data):
         with tf.GradientTape() as tape:
             loss = self.measure(data, self(data, training=True))
-        change(self.optimizer, tape, loss, self.trainable_weights)
+        apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
         return {"loss": loss}
 
 
-class Decorated(OwnStep):
+class Decorated(CustomStep):
     """A step that is a `tf.function` itself, as many examples write it."""
 
     @tf.function
@@ -117,8 +119,8 @@ class Eager(Decorated):
         super().compile(*args, run_eagerly=True, **kwargs)
 
 
-class LossOfRows(OwnStep):
-    """One number a row, of which TensorFlow differentiates the sum."""
+class LossOfSamples(CustomStep):
+    """One number a sample, of which TensorFlow differentiates the sum."""
 
     def losses_of(self, errors):
         return tf.reduce_mean(errors, 1)
@@ -126,52 +128,62 @@ class LossOfRows(OwnStep):
     def train_step(self, data):
         with tf.GradientTape() as tape:
             losses = 0.1 * self.losses_of((self(data, training=True) - data) ** 2)
-        change(self.optimizer, tape, losses, self.trainable_weights)
+        apply_gradients(self.optimizer, tape, losses, self.trainable_weights)
         return {}
 
 
-class LossOfPixels(LossOfRows):
-    """What Keras's functions return for images, or the places of a text."""
+class LossOfPixels(LossOfSamples):
+    """What Keras's functions return for images, or the positions of a text."""
 
     def losses_of(self, errors):
         return 0.2 * tf.reduce_mean(tf.reshape(errors, (-1, 2, 3)), 2)
 
 
-class LossOfTasks(LossOfRows):
-    """One number for each of 6 columns, a mean over rows."""
+class LossOfTasks(LossOfSamples):
+    """One number for each of 6 columns, a mean over samples."""
 
     def losses_of(self, errors):
         return tf.reduce_mean(errors, 0)
 
 
-class OwnLoss(keras.Model):
+class CustomLoss(keras.Model):
     def __init__(self):
         super().__init__()
         self.layer = Dense(6)
 
-    def call(self, rows):
-        return self.layer(rows)
+    def call(self, samples):
+        return self.layer(samples)
 
     def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, **kwargs):
         return tf.reduce_mean((y_pred - x) ** 2)
 
 
-class ForReplicas(OwnLoss):
-    """Its loss is divided for gradients that are summed, as in TensorFlow's guides: exact where replicas have as many rows."""
+class ForReplicas(CustomLoss):
+    """Its loss is divided for gradients that are summed, as in TensorFlow's guides: exact where replicas have as many samples."""
 
-    rows = 24
+    samples = 24
 
     def train_step(self, data):
         with tf.GradientTape() as tape:
-            of_rows = tf.reduce_mean((self(data) - data) ** 2, 1)
-            loss = tf.reduce_mean(of_rows) * (1.0 / tf.distribute.get_strategy().num_replicas_in_sync)
-            loss += tf.nn.compute_average_loss(of_rows, global_batch_size=BATCH)
-        change(self.optimizer, tape, loss, self.trainable_weights)
+            per_sample = tf.reduce_mean((self(data) - data) ** 2, 1)
+            loss = tf.reduce_mean(per_sample) * (1.0 / tf.distribute.get_strategy().num_replicas_in_sync)
+            loss += tf.nn.compute_average_loss(per_sample, global_batch_size=BATCH)
+        apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
         return {}
 
 
-MODELS = [ForReplicas, VariationalAutoencoder, Adversaries, Patient, OwnLoss, OwnStep, LossOfRows, LossOfPixels, LossOfTasks]
-if KERAS_3:  # Keras 2 asks for steps that are none
+MODELS = [
+    ForReplicas,
+    VariationalAutoencoder,
+    Adversaries,
+    Patient,
+    CustomLoss,
+    CustomStep,
+    LossOfSamples,
+    LossOfPixels,
+    LossOfTasks,
+]
+if KERAS_3:  # Keras 2 refuses a step that is a `tf.function`
     MODELS += [Decorated, Eager]
 
 
@@ -180,7 +192,7 @@ def trained(make):
     keras.utils.set_random_seed(0)
     model = make()
     model.compile(keras.optimizers.SGD(0.1))
-    data = tf.data.Dataset.from_tensor_slices(X[: getattr(make, "rows", ROWS)]).batch(BATCH)
+    data = tf.data.Dataset.from_tensor_slices(X[: getattr(make, "samples", SAMPLES)]).batch(BATCH)
     history = model.fit(data, epochs=2, shuffle=False, verbose=0).history
     return [*history.values(), *(weight.numpy() for weight in model.trainable_weights)]
 
@@ -189,7 +201,7 @@ def trained(make):
 def test_a_step_written_for_one_process():
     for make in MODELS:
         expected = once(("own train steps", make.__name__), lambda make=make: trained(make))
-        keras.backend.clear_session()  # one rank alone has made the reference, and layers would be numbered on
+        keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
         with tfdist.HierarchicalStrategy().scope():
             found = trained(make)
         assert len(found) == len(expected)

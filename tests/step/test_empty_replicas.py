@@ -1,4 +1,4 @@
-"""A last batch of one row leaves a replica without any: some of oneDNN's kernels, the default on Intel's CPUs, fail on that."""
+"""A last batch of one sample leaves a replica without any: some of oneDNN's kernels, the default on Intel's CPUs, fail on that."""
 
 import keras
 import numpy as np

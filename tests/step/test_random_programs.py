@@ -4,7 +4,7 @@
 """
 
 import os
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import keras
 import numpy as np
@@ -32,7 +32,7 @@ class Program(NamedTuple):
     loss: str
     reduction: str
     masks: str
-    """Which words of a row count: all, those that `Masking` leaves over, or no layer knows of rows of words at all; or "text",
+    """Which words of a sample count: all, those that `Masking` leaves over, or no layer sees sequences at all; or "text",
     which the model pads to the longest of a batch."""
     weights: str
     optimizer: str
@@ -40,7 +40,7 @@ class Program(NamedTuple):
     accumulates: int
     regularizes: bool
     batch_size: int
-    rows: int
+    samples: int
     step: str
     """The loss of a custom `train_step`, in place of the compiled one; empty for Keras's step."""
     change: str
@@ -53,13 +53,13 @@ PROGRAMS = st.builds(
     loss=st.sampled_from(["squares", "cross entropy", "ignored labels", "mean", "total", "dice", "neighbours"]),
     reduction=st.sampled_from(MEANS),
     masks=st.sampled_from(["no words", "no words", "all words", "some words", "text"]),
-    weights=st.sampled_from(["none", "of rows", "some are 0", "of classes"]),
+    weights=st.sampled_from(["none", "of samples", "some are 0", "of classes"]),
     optimizer=st.sampled_from(["SGD", "Adam", "RMSprop", "Adagrad"]),
     clips=st.sampled_from(["", "", "clipnorm", "clipvalue", "global_clipnorm"]),
     accumulates=st.sampled_from([0, 0, 2, 3] if KERAS_3 else [0]),
     regularizes=st.booleans(),
     batch_size=st.integers(4, 12),
-    rows=st.integers(12, 40),
+    samples=st.integers(12, 40),
     step=st.one_of(st.just(""), st.sampled_from(sorted(LOSSES))),
     change=st.sampled_from(["", "", *sorted(CHANGES)]),
     metric=st.sampled_from(["", *sorted(METRICS)]),
@@ -79,7 +79,7 @@ class Custom(keras.Sequential):
         return self.compute_metrics(x, y, predictions, None) | {"cost": loss}
 
 
-def loss_of(program: Program) -> Any:
+def loss_of(program: Program):
     """A function of the user's returns one number, whatever reduction a class would have."""
     functions = {"mean": mean, "total": total, "dice": dice, "neighbours": neighbours}
     if program.loss in functions:
@@ -91,15 +91,15 @@ def loss_of(program: Program) -> Any:
     return keras.losses.CategoricalCrossentropy(from_logits=True, reduction=program.reduction)
 
 
-def optimizer_of(program: Program) -> Any:
-    kwargs: dict[str, Any] = {program.clips: 0.05} if program.clips else {}
+def optimizer_of(program: Program):
+    kwargs = {program.clips: 0.05} if program.clips else {}
     if program.accumulates:
         kwargs["gradient_accumulation_steps"] = program.accumulates
     # Where gradients are next to nothing, a step would be their sign, which rounding decides.
     return getattr(keras.optimizers, program.optimizer)(0.01, **kwargs, **({} if program.optimizer == "SGD" else {"epsilon": 1e-2}))
 
 
-def model_of(program: Program) -> Any:
+def model_of(program: Program):
     shape = (FEATURES,) if program.masks == "no words" else (STEPS, FEATURES)
     masking = [keras.layers.Masking()] if program.masks == "some words" else []
     regularizer = "l2" if program.regularizes else None
@@ -119,25 +119,25 @@ def is_flat(program: Program) -> bool:
     return program.masks in ("no words", "text")
 
 
-def data_of(program: Program) -> tuple[Any, Any, dict[str, Any]]:
-    rng = np.random.default_rng(program.rows)
-    shape = (program.rows,) if is_flat(program) else (program.rows, STEPS)
+def data_of(program: Program):
+    rng = np.random.default_rng(program.samples)
+    shape = (program.samples,) if is_flat(program) else (program.samples, STEPS)
     x, labels = rng.normal(size=(*shape, FEATURES)).astype("float32"), rng.integers(0, CLASSES, shape)
     if program.masks == "some words":
         x[rng.uniform(size=shape) < 0.4] = 0
     if program.masks == "text":
-        x = tf.constant([" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.rows)])
-    weights = rng.uniform(size=program.rows).astype("float32")
-    given: dict[str, Any] = {
+        x = tf.constant([" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.samples)])
+    weights = rng.uniform(size=program.samples).astype("float32")
+    given = {
         "none": {},
-        "of rows": {"sample_weight": weights},
+        "of samples": {"sample_weight": weights},
         "some are 0": {"sample_weight": np.where(weights < 0.4, 0, weights)},
         "of classes": {"class_weight": {0: 1.0, 1: 0.5, 2: 3.0}} if is_flat(program) else {},
     }[program.weights]
     return x, labels if program.loss == "ignored labels" else np.eye(CLASSES, dtype="float32")[labels], given
 
 
-def trained(program: Program, strategy: Any) -> Any:
+def trained(program: Program, strategy: tf.distribute.Strategy):
     """The weights and the losses."""
     with strategy.scope():
         model = model_of(program)
@@ -155,9 +155,9 @@ def made_valid(program: Program) -> Program:
 
 
 def is_valid(program: Program) -> bool:
-    """With masks of words, Keras takes neither a loss that is one number nor weights of rows."""
+    """With masks of words, Keras takes neither a loss that is one number nor weights of samples."""
     is_one_number = program.loss in ("mean", "total", "dice", "neighbours")
-    return is_flat(program) or not (is_one_number or program.weights in ("of rows", "some are 0"))
+    return is_flat(program) or not (is_one_number or program.weights in ("of samples", "some are 0"))
 
 
 def drawn() -> list[Program]:

@@ -24,10 +24,10 @@ from tests.training import (
 from tfdist._compat.keras_version import KERAS_3
 
 LAYOUTS = (Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
-# With those above, every engine has every number of ranks and devices; here, what engines do differently is checked, and none.
+# With those above, every backend runs with every number of ranks and devices; these run only the backend-specific checks.
 OTHER_LAYOUTS = (Layout(1, 1), Layout(2, 2, "tensorflow"), Layout(3, 1, "tensorflow"), Layout(3, 1, "horovod"))
 L = keras.layers
-CHECKS, CHECKS_OF_ENGINES = [], []
+CHECKS, CHECKS_OF_BACKENDS = [], []
 
 
 def check(function):
@@ -36,13 +36,13 @@ def check(function):
     return function
 
 
-def check_of_engines(function):
+def check_of_backends(function):
     """Adds it for `OTHER_LAYOUTS` too."""
-    CHECKS_OF_ENGINES.append(function)
+    CHECKS_OF_BACKENDS.append(function)
     return check(function)
 
 
-@check_of_engines
+@check_of_backends
 def weights_and_history_equal_one_process(strategy):
     x, y = some_data()
     with_metrics = {
@@ -58,9 +58,9 @@ def weights_and_history_equal_one_process(strategy):
         assert_equal_on_all_ranks(strategy, [np.array(values) for values in results[0][1].values()])
 
 
-@check_of_engines
+@check_of_backends
 def batches_that_replicas_do_not_divide(strategy):
-    """No hang, no NaN, no row left out, and each row weighs the same: equal to one process."""
+    """No hang, no NaN, no sample left out, and each sample weighs the same: equal to one process."""
     x, y = some_data(rows=45)  # batches of 7, and a last one of 3: less than the replicas of some layouts
     results = train(
         strategy,
@@ -73,7 +73,7 @@ def batches_that_replicas_do_not_divide(strategy):
     )
     assert_same_training(results)
 
-    # A last batch of one row: most replicas have none, in layers whose statistics would be NaN.
+    # A last batch of one sample: most replicas have none, in layers whose statistics would be NaN.
     def with_batch_norm():
         return keras.Sequential([keras.Input((6,)), dense(4, 1), L.BatchNormalization(), L.LayerNormalization(), dense(1, 2)])
 
@@ -91,12 +91,12 @@ def batches_that_replicas_do_not_divide(strategy):
 
 
 @check
-def every_row_is_trained_on_once_also_when_shuffled(strategy):
-    rows = np.eye(32, dtype="float32")
+def every_sample_is_trained_on_once_also_when_shuffled(strategy):
+    samples = np.eye(32, dtype="float32")
     with strategy.scope():
         model = keras.Sequential([keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")])
-        model.compile(keras.optimizers.SGD(1.0), lambda t, p: 5 * p[:, 0])  # batches of 5; the last one has 2 rows
-    model.fit(rows, np.zeros((32, 1)), batch_size=5, epochs=2, shuffle=True, verbose=0)
+        model.compile(keras.optimizers.SGD(1.0), lambda t, p: 5 * p[:, 0])  # batches of 5; the last one has 2 samples
+    model.fit(samples, np.zeros((32, 1)), batch_size=5, epochs=2, shuffle=True, verbose=0)
     counts = -model.get_weights()[0][:, 0]
     last_batch = np.isclose(counts, 3.5) | np.isclose(counts, 5.0)
     assert ((np.isclose(counts, 2.0)) | last_batch).all(), counts
@@ -104,14 +104,14 @@ def every_row_is_trained_on_once_also_when_shuffled(strategy):
 
     # A dataset that Keras does not shuffle for the user.
     model.set_weights([np.zeros((32, 1))])
-    dataset = tf.data.Dataset.from_tensor_slices((rows, np.zeros((32, 1)))).shuffle(32).batch(4)
+    dataset = tf.data.Dataset.from_tensor_slices((samples, np.zeros((32, 1)))).shuffle(32).batch(4)
     with strategy.scope():
         model.compile(keras.optimizers.SGD(1.0), lambda t, p: 4 * p[:, 0])
     model.fit(dataset, epochs=3, shuffle=False, verbose=0)
     np.testing.assert_allclose(model.get_weights()[0], -3.0, atol=1e-5)
 
 
-@check_of_engines
+@check_of_backends
 def evaluate_and_predict(strategy):
     x, y = some_data(rows=37)
 
@@ -133,7 +133,7 @@ def evaluate_and_predict(strategy):
 
 
 class Record(keras.callbacks.Callback):
-    """Notes the logs of each batch."""
+    """Records the logs of each batch."""
 
     def __init__(self):
         super().__init__()
@@ -242,7 +242,7 @@ def batch_norm_statistics_are_those_of_all_replicas(strategy):
         assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
         if synchronized:
             assert_same_training(results)
-        else:  # each replica normalises by its own rows, as everywhere; the mean that it keeps is still that of all rows
+        else:  # each replica normalises by its own samples, as everywhere; the mean that it keeps is still that of all samples
             place = next(i for i, name in enumerate(results[1][0].names) if "moving_mean" in name)
             means = [model.get_weights()[place] for model, _ in results]
             np.testing.assert_allclose(*means, atol=1e-5)
@@ -290,12 +290,12 @@ def steps_per_execution_and_custom_loops(strategy):
     expected = np.full((6, 1), 0.5, "float32")
     for index, batch in enumerate(dataset):
         loss = train_step(batch)
-        rows = slice(8 * index, 8 * index + 8)
-        error = x[rows] @ expected - y[rows]
+        samples = slice(8 * index, 8 * index + 8)
+        error = x[samples] @ expected - y[samples]
         np.testing.assert_allclose(loss, (error**2).sum() / 8, rtol=1e-4)
-        expected = expected - 0.1 * 2 * x[rows].T @ error / 8
+        expected = expected - 0.1 * 2 * x[samples].T @ error / 8
     np.testing.assert_allclose(weight.numpy(), expected, atol=1e-5)
-    assert int(steps.numpy()) == 5  # a counter of each replica's own: not put together
+    assert int(steps.numpy()) == 5  # a per-replica counter is not reduced
 
 
 @check
@@ -361,7 +361,7 @@ def steps_are_traced_once(strategy):
 
 @on_ranks(*LAYOUTS, timeout_s=400)
 def test_training():
-    """All checks in one start for each layout."""
+    """All checks in one launch for each layout."""
     strategy = tfdist.HierarchicalStrategy()
     for run_check in CHECKS:
         print(run_check.__name__, flush=True)
@@ -371,14 +371,14 @@ def test_training():
 @on_ranks(*OTHER_LAYOUTS, timeout_s=400)
 def test_training_in_other_layouts():
     strategy = tfdist.HierarchicalStrategy()
-    for run_check in CHECKS_OF_ENGINES:
+    for run_check in CHECKS_OF_BACKENDS:
         print(run_check.__name__, flush=True)
         run_check(strategy)
 
 
 @on_ranks(Layout(2, 1, "horovod"))
 def test_a_rank_may_train_a_model_of_its_own_in_between():
-    """Horovod finds operations by name, and Keras numbers what it makes on each rank."""
+    """Horovod finds operations by name, and Keras numbers what it creates on each rank."""
     strategy = tfdist.HierarchicalStrategy()
     x, y = some_data()
 
@@ -402,21 +402,21 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     order = list(tf.data.Dataset.range(16).shuffle(16, seed=3).as_numpy_iterator())
     strategy = tfdist.HierarchicalStrategy()
     assert list(tf.data.Dataset.range(16).shuffle(16, seed=3).as_numpy_iterator()) == order
-    assert strategy.rank or random.getstate() == before  # Keras draws first weights by it
-    rows, zeros = np.eye(32, dtype="float32"), np.zeros((32, 1))
+    assert strategy.rank or random.getstate() == before  # Keras draws initial weights from it
+    samples, zeros = np.eye(32, dtype="float32"), np.zeros((32, 1))
     with strategy.scope():
         model = keras.Sequential([keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")])
         model.compile(keras.optimizers.SGD(1.0), lambda t, p: 8 * p[:, 0])
-    model.fit(rows, zeros, batch_size=8, epochs=2, shuffle=True, verbose=0)
-    model.fit(tf.data.Dataset.from_tensor_slices((rows, zeros)).shuffle(32).batch(8), epochs=2, shuffle=False, verbose=0)
+    model.fit(samples, zeros, batch_size=8, epochs=2, shuffle=True, verbose=0)
+    model.fit(tf.data.Dataset.from_tensor_slices((samples, zeros)).shuffle(32).batch(8), epochs=2, shuffle=False, verbose=0)
     np.testing.assert_allclose(model.get_weights()[0], -4.0, atol=1e-5)
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_data_that_each_rank_has_for_itself():
     strategy = tfdist.HierarchicalStrategy()
-    rows = np.eye(32, dtype="float32")[16 * strategy.rank : 16 * strategy.rank + 16]
-    own = tf.data.Dataset.from_tensor_slices((rows, np.zeros((16, 1))))
+    samples = np.eye(32, dtype="float32")[16 * strategy.rank : 16 * strategy.rank + 16]
+    own = tf.data.Dataset.from_tensor_slices((samples, np.zeros((16, 1))))
 
     def from_function(context):
         assert (context.num_input_pipelines, context.input_pipeline_id) == (2, strategy.rank)

@@ -14,8 +14,8 @@ from tests.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
 EMA_FREQUENCY = None if keras.__version__.startswith("3.15.") else 3  # there it is refused
-ROWS = 52  # of 8 a batch, the last has 4
-X = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32")
+SAMPLES = 52  # of 8 a batch, the last has 4
+X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")
 Y = X[:, :1] * 2
 
 
@@ -35,7 +35,7 @@ def fit(model, x=X, y=Y, **kwargs):
 
 
 def all_of(model):
-    """Trained, evaluated and asked."""
+    """The results of `fit`, `evaluate` and `predict`, and the weights."""
     return fit(model), model.evaluate(X, Y, batch_size=8, verbose=0), model.predict(X, batch_size=8, verbose=0), model.get_weights()
 
 
@@ -112,12 +112,12 @@ def divided_by_the_script(strategy):
 
 
 def zipped_in_other_sizes(strategy):
-    """Labelled rows, 8 a step, and others, 6 a step."""
+    """Labelled samples, 8 a step, and others, 6 a step."""
     data = tf.data.Dataset.zip(tuple(tf.data.Dataset.from_tensor_slices(X).batch(size) for size in (8, 6)))
     sums = tf.function(lambda batch: [tf.reduce_sum(part, 0) for part in batch])
     found = []
     for batch in strategy.experimental_distribute_dataset(data):
-        assert all(len(rows) for part in batch for rows in strategy.experimental_local_results(part))
+        assert all(len(shard) for part in batch for shard in strategy.experimental_local_results(part))
         found.append(strategy.reduce("SUM", strategy.run(sums, (batch,)), axis=None))
     return found
 
@@ -199,8 +199,8 @@ def assert_as_one_process(ways):
 
 
 @on_ranks(*LAYOUTS[1:])
-def test_the_loss_of_an_output_is_its_mean_over_rows():
-    """Of 8 rows and 3; Keras 3 alone gives a batch whose size it does not know beforehand the weight of one row."""
+def test_the_loss_of_an_output_is_its_mean_over_samples():
+    """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know beforehand the weight of one sample."""
     strategy, labels = tfdist.HierarchicalStrategy(), {"first": Y[:11], "second": 3 * Y[:11]}
     with strategy.scope():
         inputs = keras.Input((5,))
@@ -216,7 +216,7 @@ def test_the_loss_of_an_output_is_its_mean_over_rows():
 @on_ranks(LAYOUTS[0])
 def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
     model = compiled(tfdist.HierarchicalStrategy(), lambda: keras.optimizers.SGD(0.05, use_ema=True, ema_overwrite_frequency=3))
-    with pytest.raises(ValueError, match="Received: ema_overwrite_frequency=3"):
+    with pytest.raises(ValueError, match="ema_overwrite_frequency=3"):
         fit(model)
 
 
@@ -231,5 +231,5 @@ def test_what_is_done_beside_training():
 
 
 @on_ranks(*LAYOUTS)
-def test_where_batches_come_from_and_weights_go():
+def test_distributed_datasets_and_checkpoints():
     assert_as_one_process(WAYS[2])

@@ -14,9 +14,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
+from tfdist.errors import LaunchError
 
 
 def script(verbose=0):
@@ -42,7 +44,7 @@ def test_a_script_unchanged():
     plain = once("a plain script", script)
     strategy = tfdist.distribute()
     assert tfdist.distribute() is strategy  # a cell that is run twice
-    # By these, scripts divide their data.
+    # Scripts split their data with these generators.
     assert_equal_on_all_ranks(strategy, [np.random.permutation(50), np.array([random.random()])])
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         found = script(verbose="auto")
@@ -84,12 +86,12 @@ def test_in_a_thread_that_ends():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_model_that_was_made_before():
+def test_a_model_that_was_created_before_is_refused():
     model = mlp()
     model.compile("sgd", "mse")
     model.save(f"{os.getpid()}.keras")
     loaded = keras.models.load_model(f"{os.getpid()}.keras")
     tfdist.distribute()
     for each in (model, loaded):
-        with pytest.raises(RuntimeError, match="above the line that makes the model"):
+        with refused(LaunchError, model=each.name):
             each.fit(*some_data())

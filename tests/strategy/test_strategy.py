@@ -1,4 +1,4 @@
-"""What one process can show of the strategy: arguments, and what it refuses."""
+"""The strategy in one process: its arguments, properties and refusals."""
 
 import logging
 import subprocess
@@ -10,29 +10,34 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import launch_environ, Layout, on_ranks
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    "arguments",
     [
-        ({"devices": "CPU:0"}, "must be a list of names.*Received: devices='CPU:0'"),
-        ({"devices": 2}, "must be a list of names.*Received: devices=2"),
-        ({"elastic": "no"}, "Received: elastic='no'"),
-        ({"devices": ["CPU:9"]}, r"out of \['CPU:0'\]. Received: devices=\['CPU:9'\]"),
-        ({"devices": ["CPU:0", "cpu:0"]}, "each once"),
-        ({"devices": []}, "must be a list of names"),
-        ({"algorithm": "butterfly"}, r"'auto', 'engine', 'ring', .*'hybrid'\]. Received: algorithm='butterfly'"),
-        ({"compression": "zip"}, r"'powersgd'\], or a PowerSGD. Received: compression='zip'"),
-        ({"fusion_bytes": -1}, "Received: fusion_bytes=-1"),
-        ({"communicator": "smoke"}, "Received: communicator='smoke'"),
+        {"devices": "CPU:0"},
+        {"devices": 2},
+        {"elastic": "no"},
+        {"devices": ["CPU:9"]},
+        {"devices": ["CPU:0", "cpu:0"]},
+        {"devices": []},
+        {"algorithm": "butterfly"},
+        {"compression": "zip"},
+        {"fusion_bytes": -1},
+        {"communicator": "smoke"},
     ],
+    ids=str,
 )
-def test_wrong_arguments(arguments, message):
-    with pytest.raises(ValueError, match=message):
+def test_wrong_arguments(arguments):
+    with refused(InvalidArgumentError, **arguments) as caught:
         tfdist.HierarchicalStrategy(**arguments)
+    choices = {"devices": ["['CPU:0']"], "algorithm": ["'engine'", "'hybrid'"], "compression": ["'powersgd'", "PowerSGD"]}
+    assert all(choice in str(caught.value) for name in arguments for choice in choices.get(name, ()))
 
 
 def test_repr_has_a_line_for_each_setting():
@@ -60,12 +65,12 @@ def test_refusals_with_three_devices():
         {"x": x, "y": y, "batch_size": 2},
         {"x": tf.data.Dataset.from_tensor_slices((x, y)).batch(2), "shuffle": False},
     ):
-        with pytest.raises(ValueError, match="batch size=2, replicas=3"):
+        with refused(UnsupportedError, batch_size=2, replicas=3):
             model.fit(verbose=0, **data)
     model.fit(x, y, batch_size=3, verbose=0)
-    assert model.predict(x[:1], verbose=0).shape == (1, 1)  # fewer rows than replicas
+    assert model.predict(x[:1], verbose=0).shape == (1, 1)  # fewer samples than replicas
 
-    with pytest.raises(ValueError, match="must be batched"):
+    with refused(UnsupportedError, element_shapes=...):
         strategy.experimental_distribute_dataset(tf.data.Dataset.range(9))
 
 
@@ -78,7 +83,7 @@ def test_refuses_a_model_that_is_compiled_outside():
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
     for method in (model.fit, model.evaluate):
-        with pytest.raises(ValueError, match="Call `compile` within `strategy.scope"):
+        with refused(UnsupportedError, compiled_outside_scope=model.name):
             method(x, y)
     model.predict(x, verbose=0)
     with strategy.scope():
@@ -94,7 +99,7 @@ def test_refuses_horovods_optimizer():
     with strategy.scope():
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
         model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
-    with pytest.raises(ValueError, match="plain optimizer.*Horovod's DistributedOptimizer"):
+    with refused(UnsupportedError, optimizer=type(model.optimizer).__name__):
         model.fit(np.ones((4, 2)), np.ones((4, 1)), verbose=0)
 
 
@@ -146,7 +151,7 @@ def test_one_import_gives_all_parts(tmp_path):
     subprocess.run([sys.executable, "-c", program], check=True, env=launch_environ(tmp_path), cwd="/")
 
 
-def test_what_does_nothing_here_is_said(caplog):
+def test_options_without_effect_are_logged(caplog):
     caplog.set_level(logging.INFO, "tfdist")
     tfdist.HierarchicalStrategy()
     layers = [keras.layers.Dense(2), keras.layers.Dense(1)]
