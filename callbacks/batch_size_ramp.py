@@ -4,8 +4,6 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import tensorflow as tf
-
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import BatchControl
 from tfdist.callbacks._parts.plateau import Plateau
@@ -94,7 +92,7 @@ class BatchSizeRamp(RateFactor):
         self.mode, self.max_batch_size, self.max_step_batch_size = mode, max_batch_size, max_step_batch_size
         self.growth, self.patience, self.monitor = factor, patience, monitor
         self._plateau = Plateau(monitor, patience)
-        self._control: tf.Tensor = None  # a `BatchControl` while `fit` runs
+        self._control: Any = None  # a `BatchControl` while `fit` runs
         self._grown, self._has_ended = 1.0, False
         self._ask, self._first_ranks, self._asked = ask_for, 0, 0  # functions are not compared between ranks
 

@@ -177,7 +177,7 @@ class CheckpointAndResume(ControlCallback):
             logger.append = True  # it would overwrite its file
         self._resumed = checkpoint
         self._saved = self._ended = place.epoch
-        # A batch size is read before `on_epoch_begin`, so restore now; and again then, as `on_train_begin` resets others.
+        # Once now, since the batch size is read before the first epoch; again then, since `on_train_begin` resets other callbacks.
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
         if self._group().rank == 0:
             before = checkpoint.about.get("script", self._script)

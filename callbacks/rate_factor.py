@@ -21,7 +21,7 @@ class RateFactor(ControlCallback, abc.ABC):
     """The base class of learning rate schedules: callbacks that each multiply the rate by a factor.
 
     ```
-    rate at position e =  base * product over the callbacks of factor(e)         e: epochs, a fraction within one
+    rate at position e = base * product over the callbacks of factor(e)         e: epochs, a fraction within one
     ```
 
     The order of the callbacks does not matter. The base is the rate that the optimizer was given; it holds that rate between epochs

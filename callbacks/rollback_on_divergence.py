@@ -25,7 +25,7 @@ class _Snapshot(NamedTuple):
     batch: int
     values: RollbackPoint
     rate: dict[str, object] | None
-    position: object
+    position: tuple[object, object] | None
 
 
 class RollbackOnDivergence(RateFactor):

@@ -95,7 +95,7 @@ class TrainingReport(keras.callbacks.Callback):
         self._of_ranks: list[dict[str, float]] = []
         self._writers: dict[str, tf.summary.SummaryWriter] = {}
         self._endpoint: Endpoint | None = None
-        self._clock: tf.Tensor = None  # a `StepClock` while `fit` runs
+        self._clock: Any = None  # a `StepClock` while `fit` runs
         self._steps, self._first, self._is_first = 0, 0, True
         self._start_s = self._spent_s = 0.0
         self._before = self._now = (0.0, 0.0, 0.0, 0)
