@@ -10,8 +10,9 @@ import functools
 import itertools
 import operator
 from collections.abc import Iterator
-from typing import Any
 
+from tensorflow.core.framework.graph_pb2 import GraphDef
+from tensorflow.core.framework.node_def_pb2 import NodeDef
 from tensorflow.python.eager import context
 
 _WRITES = ("Assign", "ResourceApply", "ResourceScatter", "ResourceSparse", "ResourceStrided")
@@ -33,7 +34,7 @@ def unordered_updates() -> Iterator[list[str]]:
         found += unordered(graph)
 
 
-def unordered(graph: Any) -> list[str]:
+def unordered(graph: GraphDef) -> list[str]:
     """A line for each pair of a graph's nodes that use one variable, not both only to read it, and do not wait for each other."""
     return _Graph(graph).unordered()
 
@@ -41,16 +42,16 @@ def unordered(graph: Any) -> list[str]:
 class _Graph:
     """A function whose calls, conditions and loops TensorFlow has written out."""
 
-    def __init__(self, graph: Any) -> None:
+    def __init__(self, graph: GraphDef) -> None:
         self._nodes = {node.name: node for node in graph.node}
         self._bits = {name: 1 << number for number, name in enumerate(self._nodes)}
         self._before: dict[str, int] = {}  # the nodes that have run when a node runs, as bits
         self._sides: dict[str, frozenset[tuple[str, str]]] = {}  # the conditions that a node is in, each with its branch
         for name in self._in_order():
-            self._look(self._nodes[name])
+            self._visit(self._nodes[name])
 
     def unordered(self) -> list[str]:
-        users: dict[str, list[Any]] = {}
+        users: dict[str, list[NodeDef]] = {}
         for node in self._nodes.values():
             if node.op == "ReadVariableOp" or node.op.startswith(_WRITES):
                 users.setdefault(self._source(node.input[0]), []).append(node)
@@ -66,7 +67,7 @@ class _Graph:
         others = {(condition, "" if side else ":1") for condition, side in self._sides[first]}
         return not ordered and not others & self._sides[second]
 
-    def _look(self, node: Any) -> None:
+    def _visit(self, node: NodeDef) -> None:
         inputs = [(_name(edge), edge) for edge in node.input if _name(edge) in self._before]  # not those of a loop's next round
         bits = [self._before[name] | self._bits[name] for name, _ in inputs]
         sides = [self._sides[name] | self._side(name, edge) for name, edge in inputs]

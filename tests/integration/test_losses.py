@@ -1,4 +1,4 @@
-"""Losses that are more than a mean over rows, and clipping: weights and losses are those of one process."""
+"""Losses that are more than a mean over samples, and clipping: weights and losses are those of one process."""
 
 import importlib
 import re
@@ -12,12 +12,12 @@ from tests.harness import Layout, on_ranks
 from tests.references import once
 
 KERAS_3 = not keras.__version__.startswith("2.")
-ROWS, BATCH = 25, 8  # the last batch has 1 row, which some replicas do not have
+SAMPLES, BATCH = 25, 8  # the last batch has 1 sample, which leaves some shards empty
 RNG = np.random.default_rng(0)
-X = RNG.normal(size=(ROWS, 5)).astype("float32")
-CLASSES = np.where(np.arange(ROWS) < 9, 2, RNG.integers(0, 3, ROWS))
+X = RNG.normal(size=(SAMPLES, 5)).astype("float32")
+CLASSES = np.where(np.arange(SAMPLES) < 9, 2, RNG.integers(0, 3, SAMPLES))
 ONE_HOT = np.eye(3, dtype="float32")[CLASSES]
-WEIGHTS = RNG.uniform(size=ROWS).astype("float32")
+WEIGHTS = RNG.uniform(size=SAMPLES).astype("float32")
 
 
 def mean(y, p):
@@ -34,7 +34,7 @@ def dice(y, p):
 
 
 def neighbours(y, p):
-    """A value a row, which depends on all rows and on their order: rows 0 and 1 belong together, 2 and 3, and so on."""
+    """A per-sample value that depends on all samples and their order: 0 and 1 are a pair, 2 and 3, and so on."""
     unit = tf.math.l2_normalize(p, 1)
     count = tf.shape(p)[0]
     likeness = 3 * tf.matmul(unit, unit, transpose_b=True) - 1e9 * tf.eye(count)
@@ -48,7 +48,7 @@ class Absolute(keras.losses.Loss):
 
 
 class Pairs(keras.losses.Loss):
-    """Called as some scripts have it: past what Keras does around `call`."""
+    """Overrides `__call__`, as some scripts do."""
 
     def __call__(self, y, p, sample_weight=None):
         return tf.reduce_mean(neighbours(y, p))
@@ -58,18 +58,18 @@ def ignoring(**kwargs):
     return keras.losses.SparseCategoricalCrossentropy(from_logits=True, ignore_class=2, **kwargs)
 
 
-# A loss, labels and weights of rows.
+# A loss, labels and weights of samples.
 LOSSES = {
-    "a value a row": lambda: ("mse", ONE_HOT, None),
-    "weights of rows": lambda: ("mse", ONE_HOT, WEIGHTS),
-    "a sum of rows": lambda: (keras.losses.MeanSquaredError(reduction="sum"), ONE_HOT, WEIGHTS),
+    "per sample": lambda: ("mse", ONE_HOT, None),
+    "weights of samples": lambda: ("mse", ONE_HOT, WEIGHTS),
+    "a sum of samples": lambda: (keras.losses.MeanSquaredError(reduction="sum"), ONE_HOT, WEIGHTS),
     "one number, a mean": lambda: (mean, ONE_HOT, None),
     "one number, weighted": lambda: (mean, ONE_HOT, WEIGHTS),
     "one number, a sum": lambda: (total, ONE_HOT, None),
     "one number, neither": lambda: (dice, ONE_HOT, None),
     "one number of a class": lambda: (Absolute(), ONE_HOT, None),
-    "rows that are compared by a class": lambda: (Pairs(), ONE_HOT, None),
-    "rows that are compared": lambda: (neighbours, ONE_HOT, None),
+    "samples that are compared by a class": lambda: (Pairs(), ONE_HOT, None),
+    "samples that are compared": lambda: (neighbours, ONE_HOT, None),
     "ignored labels": lambda: (ignoring(), CLASSES, None),
     "ignored labels, a sum": lambda: (ignoring(reduction="sum"), CLASSES, None),
     "ignored labels, weighted": lambda: (ignoring(), CLASSES, WEIGHTS),
@@ -132,12 +132,12 @@ def test_losses_are_those_of_one_process():
     for weights in (None, WEIGHTS):
         losses = {case: (loss, y) for case, (loss, y, weighted) in cases.items() if weighted is weights}
         assert_same(tuple(losses), lambda losses=losses, weights=weights: trained(losses, weights))
-    if KERAS_3:  # in a loop of one's own, an object of Keras's has divided
+    if KERAS_3:  # in a custom training loop, a Keras loss is already scaled
         strategy, loss = tfdist.HierarchicalStrategy(), keras.losses.MeanSquaredError()
         batches = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((ONE_HOT, X[:, :3])).batch(BATCH))
         found = [float(strategy.reduce("SUM", strategy.run(loss, batch), axis=None)) for batch in batches]
         means = ((ONE_HOT - X[:, :3]) ** 2).mean(1)
-        np.testing.assert_allclose(found, [means[start : start + BATCH].mean() for start in range(0, ROWS, BATCH)], rtol=1e-5)
+        np.testing.assert_allclose(found, [means[start : start + BATCH].mean() for start in range(0, SAMPLES, BATCH)], rtol=1e-5)
 
 
 @on_ranks(Layout(1, 2))

@@ -1,4 +1,4 @@
-"""Replicas draw different numbers: what a step makes of them in a trainable weight must not let its copies come apart."""
+"""Random values that a step writes to a trainable weight must not make its copies diverge."""
 
 import keras
 import numpy as np
@@ -7,7 +7,7 @@ import tensorflow as tf
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
-from tfdist.integration.variables import _is_drawn
+from tfdist.integration.variables import _is_random
 
 
 class Noisy(keras.layers.Dense):
@@ -28,7 +28,7 @@ def test_noise_on_a_weight_is_the_same_on_all_ranks():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-def test_constraints_and_gradients_are_not_sent_once_more():
+def test_constraints_and_gradients_do_not_count_as_random():
     weight, found = tf.Variable([1.0, 2.0]), []
 
     @tf.function(autograph=False)
@@ -36,7 +36,7 @@ def test_constraints_and_gradients_are_not_sent_once_more():
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.nn.dropout(weight, 0.5) ** 2)
         update = 0.1 * tape.gradient(loss, weight)
-        found.extend(map(_is_drawn, [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])]))
+        found.extend(map(_is_random, [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])]))
 
     step()
     assert found == [False, False, False, True]

@@ -1,4 +1,4 @@
-"""`Normalization` computes with constants that Keras makes of its variables: these must follow."""
+"""`Normalization` computes with constants derived from its variables, which must be refreshed with them."""
 
 import keras
 import numpy as np
@@ -15,7 +15,7 @@ def build():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_what_rank_0_has_adapted_is_everyones():
+def test_statistics_of_rank_0_are_broadcast():
     strategy = HierarchicalStrategy()
     with strategy.scope():
         model = build()
@@ -25,10 +25,7 @@ def test_what_rank_0_has_adapted_is_everyones():
     loss = model.fit(X, 0 * X, batch_size=32, verbose=0).history["loss"]
     np.testing.assert_allclose(loss, 1.0, rtol=1e-3)  # the variance of what is normalised
 
-
-@on_ranks(Layout(2, 1, "mpi"))
-def test_what_a_callback_has_loaded_on_rank_0_is_everyones():
-    strategy = HierarchicalStrategy()
+    # The same for statistics that a callback loads.
     with strategy.scope():
         model = build()
         model.compile(keras.optimizers.SGD(0.0), "mse")
@@ -44,7 +41,7 @@ def test_what_a_callback_has_loaded_on_rank_0_is_everyones():
     np.testing.assert_allclose(loss, 1.0, rtol=1e-3)
 
 
-def test_a_pipeline_has_what_its_model_has_adapted():
+def test_a_pipeline_keeps_adapted_statistics():
     plain = build()
     plain.layers[0].adapt(X)
     with HierarchicalStrategy().scope():

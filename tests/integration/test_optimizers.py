@@ -6,21 +6,7 @@ from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, dense, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 
-NAMES = (
-    "SGD",
-    "RMSprop",
-    "Adagrad",
-    "Adadelta",
-    "Adam",
-    "AdamW",
-    "Adamax",
-    "Nadam",
-    "Ftrl",
-    "Lion",
-    "Adafactor",
-    "Lamb",
-    "Muon",
-)
+NAMES = "SGD RMSprop Adagrad Adadelta Adam AdamW Adamax Nadam Ftrl Lion Adafactor Lamb Muon".split()
 
 
 def one_layer():

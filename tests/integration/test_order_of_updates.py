@@ -31,33 +31,33 @@ class Critic(keras.Model):
 @on_ranks(Layout(1, 2))
 def test_weights_are_read_before_they_are_updated():
     strategy = tfdist.HierarchicalStrategy()
-    rows = np.random.default_rng(0).normal(size=(39, 6)).astype("float32")  # no labels, and replicas with unequal parts
+    samples = np.random.default_rng(0).normal(size=(39, 6)).astype("float32")  # no labels, and unequal shards
     for batch_size in (8, 13):
         with unordered_updates() as found:
             with strategy.scope():
                 model = Critic()
                 model.compile(keras.optimizers.SGD(0.1))
-            model.fit(rows, batch_size=batch_size, shuffle=False, verbose=0)
+            model.fit(samples, batch_size=batch_size, shuffle=False, verbose=0)
         assert not found, "\n".join(found)
 
 
 @on_ranks(Layout(1, 2))
-def test_a_loop_of_the_users_that_sums_gradients_itself():
+def test_a_custom_training_loop_that_all_reduces_gradients_itself():
     strategy = tfdist.HierarchicalStrategy()
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), L.Dense(4, activation="tanh"), L.Dense(1)])
 
-    def step(rows):
+    def step(samples):
         for _ in range(2):
             with tf.GradientTape() as tape:
-                loss = tf.reduce_mean(model(rows))
+                loss = tf.reduce_mean(model(samples))
             gradients = tf.distribute.get_replica_context().all_reduce("SUM", tape.gradient(loss, model.trainable_variables))
             for variable, gradient in zip(model.trainable_variables, gradients, strict=True):
                 variable.assign(variable - 0.1 * gradient)
         return loss
 
     dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(tf.ones([39, 6])).batch(8))
-    run = tf.function(lambda rows: strategy.run(step, args=(rows,)))
+    run = tf.function(lambda samples: strategy.run(step, args=(samples,)))
     with unordered_updates() as found:
         for batch in dataset:
             run(batch)
@@ -65,7 +65,7 @@ def test_a_loop_of_the_users_that_sums_gradients_itself():
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
-def test_the_gradient_of_sums_is_the_sum_of_gradients():
+def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
     """As of MirroredStrategy; a normalisation over all replicas takes it."""
     strategy = tfdist.HierarchicalStrategy()
 
@@ -84,7 +84,7 @@ def test_the_gradient_of_sums_is_the_sum_of_gradients():
     assert [float(each) for each in gradient] == [126.0] * len(gradient)
 
 
-def test_what_has_no_order_is_found():
+def test_an_unordered_read_and_write_is_found():
     def graph(*, ordered):
         with tf.Graph().as_default() as made:
             handle = tf.raw_ops.VarHandleOp(dtype=tf.float32, shape=[], shared_name="weight")

@@ -1,4 +1,4 @@
-"""Each replica draws random numbers of its own, as rows of one batch do in one process."""
+"""Each replica draws random numbers of its own, as the samples of one batch do in one process."""
 
 import keras
 import numpy as np

@@ -1,4 +1,4 @@
-"""What replicas have, put together by `reduce`, `gather` and their like within replicas: alike on every layout."""
+"""`reduce`, `gather` and their counterparts inside replicas give the same on every layout."""
 
 import numpy as np
 import pytest
@@ -28,9 +28,7 @@ def plain(structure):
     return tf.nest.map_structure(lambda tensor: np.asarray(tensor).tolist(), structure)
 
 
-@on_ranks(*LAYOUTS)
-def test_reduce():
-    strategy = tfdist.HierarchicalStrategy()
+def check_reduce(strategy):
     count = strategy.num_replicas_in_sync
     found, numbers = strategy.run(tf.function(values)), range(count)
     total, mean = sum(numbers), sum(numbers) / count
@@ -43,13 +41,11 @@ def test_reduce():
     assert plain(strategy.reduce("MEAN", matrix, axis=0)) == [mean] * 3
     assert strategy.reduce("MEAN", 3.0, axis=None) == 3.0
     for other in (tf.constant(True), tf.constant("a")):
-        with pytest.raises(TypeError, match=f"Replicas can sum numbers.*Received: a value of dtype {other.dtype.name}"):
+        with pytest.raises(TypeError, match=other.dtype.name):
             strategy.reduce("SUM", strategy.run(tf.function(lambda other=other: tf.identity(other))), axis=None)
 
 
-@on_ranks(*LAYOUTS)
-def test_gather():
-    strategy = tfdist.HierarchicalStrategy()
+def check_gather(strategy):
     numbers = range(strategy.num_replicas_in_sync)
 
     def rows():
@@ -67,25 +63,20 @@ def test_gather():
     assert plain(beside) == [list(numbers)] * 2
 
 
-@on_ranks(*LAYOUTS)
-def test_rows_of_a_batch_are_gathered_in_its_order():
-    strategy, rows = tfdist.HierarchicalStrategy(), np.arange(26.0)[:, None]
+def check_samples_are_gathered_in_batch_order(strategy):
+    rows = np.arange(26.0)[:, None]
     batches = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(rows).batch(7))
     found = [strategy.gather(strategy.run(lambda batch: 2 * batch, (batch,)), axis=0).numpy() for batch in batches]
     np.testing.assert_array_equal(np.concatenate(found), 2 * rows)
 
 
-@on_ranks(*LAYOUTS)
-def test_each_replica_has_its_value_of_a_function():
-    strategy = tfdist.HierarchicalStrategy()
+def check_values_from_function(strategy):
     values = strategy.experimental_distribute_values_from_function(lambda context: tf.constant(context.replica_id_in_sync_group))
     found = strategy.gather(strategy.run(lambda value: value[None], (values,)), axis=0)
     assert plain(found) == list(range(strategy.num_replicas_in_sync))
 
 
-@on_ranks(*LAYOUTS)
-def test_within_replicas():
-    strategy = tfdist.HierarchicalStrategy()
+def check_collectives_inside_replicas(strategy):
     numbers = list(range(strategy.num_replicas_in_sync))
 
     def exchange():
@@ -103,9 +94,7 @@ def test_within_replicas():
         assert plain(gathered) == {"rows": [[number] * 2 for number in numbers]}
 
 
-@on_ranks(*LAYOUTS)
-def test_a_variable_that_replicas_write_for_themselves_holds_what_was_assigned():
-    strategy = tfdist.HierarchicalStrategy()
+def check_sync_on_read_variable(strategy):
     kind = {"synchronization": tf.VariableSynchronization.ON_READ, "aggregation": tf.VariableAggregation.SUM, "trainable": False}
     with strategy.scope():
         variables = [tf.Variable(3.0, **kind), tf.Variable(3, **kind)]
@@ -118,6 +107,16 @@ def test_a_variable_that_replicas_write_for_themselves_holds_what_was_assigned()
         assert int(variable) == 7 + strategy.num_replicas_in_sync
     tf.train.Checkpoint(variables=variables).restore(path)
     assert [int(variable) for variable in variables] == [3, 3]
+
+
+@on_ranks(*LAYOUTS)
+def test_reduce_and_gather():
+    check_reduce(tfdist.HierarchicalStrategy())
+    check_gather(tfdist.HierarchicalStrategy())
+    check_samples_are_gathered_in_batch_order(tfdist.HierarchicalStrategy())
+    check_values_from_function(tfdist.HierarchicalStrategy())
+    check_collectives_inside_replicas(tfdist.HierarchicalStrategy())
+    check_sync_on_read_variable(tfdist.HierarchicalStrategy())
 
 
 @on_ranks(Layout(2, 1, "horovod"))

@@ -1,4 +1,4 @@
-"""What a step writes into weights without an optimizer must not let ranks come apart in silence."""
+"""Weights that a step writes without an optimizer must not diverge silently between ranks."""
 
 import logging
 from unittest import mock
@@ -11,7 +11,7 @@ from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
-from tfdist.integration import extended
+from tfdist.step import runner
 
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
 Y = X.sum(1, keepdims=True)
@@ -40,7 +40,7 @@ def train(strategy, kind, *layers, **compiled):
     with strategy.scope():
         model = kind([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones", bias_initializer="ones"), *layers])
         model.compile("sgd", "mse", **compiled)
-    model.fit(X, Y, batch_size=9, shuffle=False, verbose=0)  # uneven parts, then a replica without rows
+    model.fit(X, Y, batch_size=9, shuffle=False, verbose=0)  # unequal shards, then an empty one
     return model.get_weights()
 
 
@@ -67,14 +67,14 @@ class Perturbed(keras.Sequential):
 
 
 @on_ranks(Layout(1, 2))
-def test_weights_that_an_optimizer_updates_are_not_sent_once_more():
-    sent, publish_variables = [], extended.publish_variables
+def test_weights_that_an_optimizer_updates_are_not_reduced_again():
+    sent, publish_variables = [], runner.publish_variables
 
-    def noting(step, ranks):
-        publish_variables(step, ranks)
+    def noting(step, *args):
+        publish_variables(step, *args)
         sent.append((len(step.by_hand), sum(variable.trainable for variable in step.written.values())))
 
-    with mock.patch.object(extended, "publish_variables", noting):
+    with mock.patch.object(runner, "publish_variables", noting):
         train(HierarchicalStrategy(), Perturbed)
     assert max(sent) == (2, 0)
 
@@ -90,7 +90,7 @@ class Rows(keras.Sequential):
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_so_is_one_of_some_rows_of_an_embedding():
+def test_a_manual_sparse_update_is_that_of_one_process():
     with HierarchicalStrategy().scope():
         model = Rows([keras.Input((), dtype="int32"), keras.layers.Embedding(5, 1, embeddings_initializer="ones")])
         model.compile("sgd")
@@ -99,7 +99,7 @@ def test_so_is_one_of_some_rows_of_an_embedding():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_what_has_come_apart_in_the_last_epoch_is_put_right_and_said():
+def test_weights_that_diverge_in_the_last_epoch_are_restored_and_logged():
     records, handler = [], logging.Handler()
     handler.emit = records.append
     logging.getLogger("tfdist").addHandler(handler)

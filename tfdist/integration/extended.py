@@ -11,7 +11,7 @@ from tensorflow.python.eager import def_function
 
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist.cluster.world import World
-from tfdist.comm.tensors import mean
+from tfdist.comm.tensors import Gradient, mean
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
@@ -23,27 +23,28 @@ from tfdist.integration.variables import MirroredVariable, OnReadVariable, OUR_C
 from tfdist.state.host_variable import host_variable
 from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
+from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
 from tfdist.step.replicas import corrector
-from tfdist.step.runner import StepRunner
+from tfdist.step.runner import Keywords, StepRunner
 
 
 class HierarchicalExtended(mirrored_strategy.MirroredExtended):
-    """MirroredStrategy's extended, whose reductions, data and variables span all ranks.
+    """The `StrategyExtended` whose reductions, datasets and variables span all ranks.
 
     Attributes:
-        runner: Runs the steps.
+        runner: The step runner.
         group: Its process group.
-        means: The numbers that the last custom step returned, as means over the global batch, by name.
-        drawer: Returns for whom replicas draw random numbers: the model that runs, or the strategy.
+        means: The scalars that the last custom step returned, as means over the global batch, by name.
+        random_owner: Returns the owner of the replicas' seed generator: the running model, or the strategy.
     """
 
     def __init__(self, strategy: tf.distribute.Strategy, devices: list[str], runner: StepRunner) -> None:
         self.runner, self.group = runner, runner.group
-        self.means: dict[str, Any] = {}
-        self.drawer: Callable[[], Any] = lambda: None
-        self._whole_steps: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-        # What Keras reads of TensorFlow's own strategy for several processes.
+        self.means: dict[str, tf.Tensor] = {}
+        self.random_owner: Callable[[], object] = lambda: None
+        self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = weakref.WeakKeyDictionary()
+        # Keras reads these attributes of MultiWorkerMirroredStrategy.
         self._cluster_resolver = None
         self._task_type, self._task_id = "worker", self.group.rank
         super().__init__(strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice())
@@ -51,14 +52,14 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         patch_cond()
         count_iterators()
 
-    # Who and how many ------------------------------------------------------------------------------------------------------
+    # Topology --------------------------------------------------------------------------------------------------------------
 
     @property
     def _world(self) -> World:
         return self.group.active_world
 
     @property
-    def _num_replicas_in_sync(self) -> Any:
+    def _num_replicas_in_sync(self) -> object:
         step, replicas = self.runner.context.step, self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
         if replicas > 1 and (not is_in_step or corrector() is not None) and (frame := user_frame()) is not None:
@@ -69,10 +70,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return BatchShard.of_share(self._world.num_replicas, tf.ones([]))  # there is nothing to divide a loss by
         return self._world.num_replicas if step.shards is None else step.shards[values_util.get_current_replica_id_as_int()]
 
-    def _get_replica_id_in_sync_group(self, replica_id: Any) -> Any:
+    def _get_replica_id_in_sync_group(self, replica_id: int) -> int:
         return self.group.global_world.first_replica + replica_id
 
-    def _get_local_replica_id(self, replica_id_in_sync_group: Any) -> Any:
+    def _get_local_replica_id(self, replica_id_in_sync_group: int) -> int:
         return replica_id_in_sync_group - self.group.global_world.first_replica
 
     def _in_multi_worker_mode(self) -> bool:
@@ -80,7 +81,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     @property
     def should_checkpoint(self) -> bool:
-        # By this, Keras 2 lets all other ranks write to folders that it removes again.
+        # If False, Keras 2 writes to a temporary folder and removes it.
         return self._world.rank == 0
 
     @property
@@ -93,62 +94,63 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     # Data ------------------------------------------------------------------------------------------------------------------
 
-    def _experimental_distribute_dataset(self, dataset: Any, options: Any) -> Any:
+    def _experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: object) -> RankDataset:
         if self.runner.sync.has_client_data and is_trained_on(current_call()):
             return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
         return distribute_dataset(dataset, self._container_strategy(), self.runner.inputs)
 
-    def _distribute_datasets_from_function(self, dataset_fn: Callable[[Any], Any], options: Any) -> Any:
+    def _distribute_datasets_from_function(self, dataset_fn: Callable[..., tf.data.Dataset], options: object) -> RankDataset:
         context = tf.distribute.InputContext(self._world.size, self._world.rank, self._world.num_replicas)
         with tf.device("CPU:0"):
             return RankDataset(PerRankInput(dataset_fn(context), self.group), self._container_strategy())
 
-    def _experimental_distribute_values_from_function(self, value_fn: Callable[[Any], Any]) -> Any:
-        world, make = self._world, tf.distribute.experimental.ValueContext
-        contexts = [make(world.first_replica + local, world.num_replicas) for local in range(world.num_local)]
+    def _experimental_distribute_values_from_function(self, value_fn: Callable[..., object]) -> object:
+        world, context = self._world, tf.distribute.experimental.ValueContext
+        contexts = [context(world.first_replica + local, world.num_replicas) for local in range(world.num_local)]
         return distribute_utils.regroup([value_fn(each) for each in contexts], always_wrap=True)
 
-    # A step ----------------------------------------------------------------------------------------------------------------
+    # Steps -----------------------------------------------------------------------------------------------------------------
 
-    def _call_for_each_replica(self, fn: Any, args: Any, kwargs: Any) -> Any:
+    def _call_for_each_replica(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords) -> object:
         is_inside = self.runner.context.step is not None
-        if not is_inside:
-            self.drawer = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
-        if is_inside:
-            # Optimizers call replicas again where these decide something together.
+        if is_inside:  # an optimizer calls the replicas again to branch on a common decision
             from tfdist.integration.optimizers.loss_scale import check_decision  # subclasses Keras: see `_compat/keras_version.py`
 
             check_decision(getattr(fn, "__self__", None))
+        else:
+            self.random_owner = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
         if is_inside or not self._world.has_other_replicas:
             return super()._call_for_each_replica(fn, args, kwargs)
         if isinstance(fn, def_function.Function):
             check_compatible({Feature.XLA: fn._jit_compile or None, Feature.MULTI_PROCESS: self._world.size > 1})
-            outputs, self.means = self._whole_step(fn)(*args, **(kwargs or {}))
+            outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
         if self.runner.analyzes(getattr(current_call(), "model", None)):
             patch_optimizers()
         outputs, self.means = self.runner.run(fn, args, kwargs, super()._call_for_each_replica)
         return outputs
 
-    def _whole_step(self, fn: Any) -> Any:
-        """A user's `tf.function`, with what comes before the replicas and after them: TensorFlow traces it but once."""
-        if fn not in self._whole_steps:
+    def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
+        """Wraps a user's `tf.function` together with the phases around the replicas, since TensorFlow traces it only once."""
+        if fn not in self._traced_steps:
             function, autograph = fn.python_function, tf.__internal__.autograph
             run = tf.autograph.experimental.do_not_convert(self._call_for_each_replica)
 
-            def step(*args: Any, **kwargs: Any) -> Any:
+            def step(*args: object, **kwargs: object) -> object:
                 # The means are returned too, since nothing else of a graph can be used outside of it.
                 return run(autograph.tf_convert(function, autograph.control_status_ctx()), args, kwargs), self.means
 
-            self._whole_steps[fn] = fn._clone(python_function=step)
-        return self._whole_steps[fn]
+            self._traced_steps[fn] = fn._clone(python_function=step)
+        return self._traced_steps[fn]
 
-    # Sums ------------------------------------------------------------------------------------------------------------------
+    # Reductions ------------------------------------------------------------------------------------------------------------
 
-    def _batch_reduce_to(self, reduce_op: Any, value_destination_pairs: Any, options: Any) -> Any:
-        # Keras sums gradients to their variables. Anything else may be statistics, which no compression must touch.
-        places = [to for _, to in value_destination_pairs]
-        if all(isinstance(to, MirroredVariable) and to.trainable for to in places):
+    def _batch_reduce_to(
+        self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object
+    ) -> list[Gradient]:
+        # Keras reduces gradients to their variables. Anything else may be statistics, which must not be compressed.
+        destinations = [to for _, to in value_destination_pairs]
+        if all(isinstance(to, MirroredVariable) and to.trainable for to in destinations):
             totals = self.runner.exchange(value_destination_pairs)
         else:
             weighted = [self.runner.context.weighted(value, is_gradient=False) for value, _ in value_destination_pairs]
@@ -156,10 +158,11 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             totals = [mean(total, self.group.world.num_replicas) for total in totals]
         return [
-            cross_device_ops.simple_broadcast(total, to, always_mirrored=True) for total, to in zip(totals, places, strict=True)
+            cross_device_ops.simple_broadcast(total, to, always_mirrored=True)
+            for total, to in zip(totals, destinations, strict=True)
         ]
 
-    def _reduce_to(self, reduce_op: Any, value: Any, destinations: Any, options: Any) -> Any:
+    def _reduce_to(self, reduce_op: tf.distribute.ReduceOp, value: tf.Tensor, destinations: object, options: object) -> object:
         if not self._world.has_peers:
             return super()._reduce_to(reduce_op, value, destinations, options)
         if isinstance(value, int | float):
@@ -168,14 +171,14 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return value
         if isinstance(value, tf.distribute.DistributedValues):
             return self._batch_reduce_to(reduce_op, [(value, destinations)], options)[0]
-        # One value a rank, such as whether a dataset has another batch.
+        # One value per rank, such as whether a dataset has another batch.
         value = tf.convert_to_tensor(value)
         if value.dtype == tf.int64 and value.shape.num_elements() == 1 and reduce_op == tf.distribute.ReduceOp.SUM:
             return tf.reshape(self.group.barrier(lambda: "ask whether there is more data", tf.reshape(value, [])), value.shape)
         total = self.runner.all_reduce([[value]])[0]
         return total if reduce_op == tf.distribute.ReduceOp.SUM else mean(total, self.group.world.size)
 
-    def _gather_to_implementation(self, value: Any, destinations: Any, axis: int, options: Any) -> Any:
+    def _gather_to_implementation(self, value: tf.Tensor, destinations: object, axis: int, options: object) -> object:
         local = tf.concat(self._container_strategy().experimental_local_results(value), axis)
         order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
         gathered = tf.transpose(self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order))
@@ -183,16 +186,15 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     # Variables -------------------------------------------------------------------------------------------------------------
 
-    def _create_variable(self, next_creator: Any, **kwargs: Any) -> Any:
-        # An optimizer places each slot beside its variable; slots are updated from sums, so no replica has its own.
-        slot_of = kwargs.get("colocate_with")
+    def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: object) -> tf.Variable:
         variable = super()._create_variable(next_creator, **kwargs)
         cls = OUR_CLASSES.get(type(variable))
         if cls is None:
             return variable
         # TensorFlow takes the classes from a table of its module; ours add behaviour, not state.
         variable.__class__ = cls
-        variable.tfdist_slot_of = slot_of
+        # Optimizer state is colocated with its variable and updated from reduced gradients, so its copies stay equal.
+        variable.tfdist_slot_of = kwargs.get("colocate_with")
         self.runner.initial_values.add(variable)
         self.runner.state.track(variable)
         if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:
@@ -207,9 +209,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     @contextlib.contextmanager
     def placing_on(self, device: str) -> Iterator[None]:
-        """Variables that are made in here are on a device of a stage, though this process's replica computes elsewhere."""
-        before: Any = self._devices
-        self._devices: Any = (device_util.canonicalize(device),)
+        """Creates variables on the device of a pipeline stage instead of the replica's device."""
+        before: tuple[str, ...] = self._devices
+        self._devices: tuple[str, ...] = (device_util.canonicalize(device),)
         try:
             yield
         finally:

@@ -1,34 +1,25 @@
-"""What of Keras is wrapped, so that it serves our strategy; under any other it does as before."""
+"""Installs the patches of Keras that every strategy needs; under any other strategy they change nothing."""
 
-import functools
-
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.fit.predictions import patch_predictions
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.statistics import patch_layer_statistics
+from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
+from tfdist.integration.losses.metrics import patch_metrics
+from tfdist.integration.losses.scaling import patch_average_loss, patch_loss_reductions
 from tfdist.integration.optimizers.adoption import patch_nadam
 from tfdist.integration.optimizers.keras_3 import patch_keras_3_optimizers
-from tfdist.integration.random_seeds import patch_seeds
-from tfdist.integration.saving import download_whole, save_atomically
-from tfdist.step.replicas import as_one_process
+from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
+from tfdist.integration.saving import patch_downloads, patch_model_saving
 
 
-@functools.cache
 def patch_keras() -> None:
-    """Does so once; more calls do nothing."""
-    patch_model_methods()
-    save_atomically()
-    download_whole()
-    patch_losses()
-    patch_predictions()
-    patch_batch_shapes()
-    patch_layer_statistics()
-    # What a layer draws while it is built, as a constant that nobody would broadcast, must be the same on all ranks.
-    keras.layers.Layer._maybe_build = as_one_process()(keras.layers.Layer._maybe_build)
-    if KERAS_3:
-        patch_seeds()
-        patch_keras_3_optimizers()
-    else:
-        patch_nadam()
+    """Installs those that are not installed."""
+    of_models = (patch_model_methods, patch_model_saving, patch_downloads, patch_predictions)
+    of_losses = (patch_losses, patch_loss_reductions, patch_gradients, patch_average_loss, patch_metrics)
+    of_layers = (patch_batch_shapes, patch_layer_statistics, patch_layer_build)
+    of_version = (patch_seeds, patch_keras_3_optimizers) if KERAS_3 else (patch_nadam,)
+    for install in (*of_models, *of_losses, *of_layers, *of_version):
+        install()

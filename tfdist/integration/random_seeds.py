@@ -1,50 +1,73 @@
-"""Patches Keras's seed generators, so that each replica draws random numbers of its own."""
+"""Per-replica random streams, by patches of the seeds of Keras and TensorFlow."""
+
+from __future__ import annotations
 
 import functools
 import weakref
-from typing import Any
 
 import tensorflow as tf
+from tensorflow.python.framework import random_seed
 
 from tfdist._compat.keras_version import keras, keras_module
-from tfdist.step.replicas import in_replica, step_context
+from tfdist._compat.patches import Patch, patch
+from tfdist.step.replicas import as_one_process, in_replica, step_context
 
-_BETWEEN_SEEDS = 1_000_003  # seeds that a user gives are often one apart
+_SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
 
 
 def seed_offset() -> int:
-    """What a replica adds to seeds, so that each draws other numbers; nothing for what is drawn once, by `tf.init_scope`."""
+    """What a replica adds to seeds to get its own stream; 0 for values drawn once, under `tf.init_scope`."""
     step = step_context().step if in_replica() else None
     is_once = step is None or (step.graph.building_function and tf.executing_eagerly())
-    return 0 if is_once else int(step_context().group.first_random_stream + step_context().replica) * _BETWEEN_SEEDS
+    return 0 if is_once else int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
 
 
-def patch_seeds() -> None:
-    """Lets each replica draw numbers of its own, as for dropout: Keras 3 gives all of them the same seeds."""
-    module: Any = keras_module("src.random.seed_generator")
+@patch("Keras 3 gives all replicas the same seeds, and creates a global generator for each replica thread.")
+def patch_seeds(patch: Patch) -> None:
+    """Offsets the seeds of Keras 3, as for dropout, and shares one global generator among a model's replicas."""
+    module = keras_module("src.random.seed_generator")
     find, original = module.global_seed_generator, keras.random.SeedGenerator.next
-    made: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-    left: list[Any] = []  # graphs go on with them
-    state: Any = keras_module("src.backend.common.global_state")
+    generators: weakref.WeakKeyDictionary[object, keras.random.SeedGenerator] = weakref.WeakKeyDictionary()
+    retired: list[keras.random.SeedGenerator] = []  # traced graphs still use their variables
+    state = keras_module("src.backend.common.global_state")
     set_attribute = state.set_global_attribute
 
-    def global_seed_generator() -> Any:
-        # Replicas run in threads of their own, for each of which Keras would make another one, whenever it traces a step.
-        drawer = getattr(tf.distribute.get_strategy().extended, "drawer", lambda: None)()
-        if drawer is None or tf.distribute.in_cross_replica_context():
+    def global_seed_generator() -> keras.random.SeedGenerator:
+        # Keras's is thread-local, and each trace of a step starts new replica threads.
+        owner = getattr(tf.distribute.get_strategy().extended, "random_owner", lambda: None)()
+        if owner is None or tf.distribute.in_cross_replica_context():
             return find()
-        return made.get(drawer) or made.setdefault(drawer, keras.random.SeedGenerator())
+        return generators.get(owner) or generators.setdefault(owner, keras.random.SeedGenerator())
 
-    def set_global_attribute(name: str, value: Any) -> None:
+    def set_global_attribute(name: str, value: object) -> None:
         if name == module.GLOBAL_SEED_GENERATOR and value is None:  # by `keras.utils.set_random_seed`
-            left.extend(made.values())
-            made.clear()
+            retired.extend(generators.values())
+            generators.clear()
         set_attribute(name, value)
 
     @functools.wraps(original)
-    def next_seed(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def next_seed(self: keras.random.SeedGenerator, *args: object, **kwargs: object) -> tf.Tensor:
         seed = original(self, *args, **kwargs)
         return seed + tf.constant([seed_offset(), 0], seed.dtype) if tf.is_tensor(seed) and seed_offset() else seed
 
-    state.set_global_attribute = set_global_attribute
-    module.global_seed_generator, keras.random.SeedGenerator.next = global_seed_generator, next_seed
+    patch.set(state, "set_global_attribute", set_global_attribute)
+    patch.set(module, "global_seed_generator", global_seed_generator)
+    patch.set(keras.random.SeedGenerator, "next", next_seed)
+
+
+@patch("Ranks share the global seed, so `tf.random` would draw the same numbers on every replica.")
+def patch_op_seeds(patch: Patch) -> None:
+    """Offsets the seeds of TensorFlow's random ops."""
+    original = random_seed.get_seed
+
+    def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
+        first, second = original(op_seed)
+        return (first if first is None or not seed_offset() else (first + seed_offset()) % 2**31, second)
+
+    patch.set(random_seed, "get_seed", get_seed)
+
+
+@patch("A random constant that a layer draws in `build` is never broadcast, so it must not use the replica's stream.")
+def patch_layer_build(patch: Patch) -> None:
+    """Builds layers as one process does."""
+    patch.set(keras.layers.Layer, "_maybe_build", as_one_process()(keras.layers.Layer._maybe_build))

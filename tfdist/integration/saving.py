@@ -1,12 +1,18 @@
-"""How Keras writes files."""
+"""Atomic writes of models, checkpoints and downloads: to a temporary folder, then renamed."""
 
+from __future__ import annotations
+
+import contextlib
 import functools
 import os
 import tempfile
 from collections.abc import Callable
-from typing import Any
 
-from tfdist._compat.keras_version import KERAS_3, keras_module
+import tensorflow as tf
+from tensorflow.python.checkpoint import checkpoint
+
+from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 from tfdist.step.runner import runner_of
 
@@ -15,85 +21,97 @@ _KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
 _KERAS_2_WRITERS = {"saving.legacy.hdf5_format": ["save_model_to_hdf5"], "saving.legacy.save": ["save_weights"]}
 
 
-def save_atomically() -> None:
-    """Makes Keras write the files of our strategy's models in a temporary folder, and move them when they are whole.
-
-    All ranks may then save to one path at once, and a rank that dies while it saves leaves the file before readable. Keras offers
-    no hook for this, so the functions that write are wrapped; they do as before for every other model.
-    """
+@patch("Keras writes in place: ranks that save to one path would collide, and a crash would destroy the previous file.")
+def patch_model_saving(patch: Patch) -> None:
+    """Saves the models of our strategy atomically."""
     for name, functions in (_WRITERS | (_KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS)).items():
         module = keras_module(f"src.{name}")
         for function in functions:
-            setattr(module, function, _atomic(getattr(module, function)))
+            patch.set(module, function, _atomic(getattr(module, function)))
 
 
-def download_whole() -> None:
-    """Makes `keras.utils.get_file` give no other rank a part of a file: each appears when it is whole, also out of an archive."""
-    module: Any = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
+@patch("`keras.utils.get_file` downloads and extracts in place, so another rank could read a partial file.")
+def patch_downloads(patch: Patch) -> None:
+    """Downloads and extracts atomically."""
+    module = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
     name = "extract_archive" if KERAS_3 else "_extract_archive"
     retrieve, extract = module.urlretrieve, getattr(module, name)
 
     @functools.wraps(retrieve)
-    def urlretrieve(url: str, filename: Any, *args: Any, **kwargs: Any) -> Any:
+    def urlretrieve(url: str, filename: str, *args: object, **kwargs: object) -> object:
         return write_and_move(str(filename), lambda path: retrieve(url, path, *args, **kwargs))
 
     @functools.wraps(extract)
-    def extract_archive(file_path: Any, path: Any = ".", archive_format: Any = "auto") -> Any:
+    def extract_archive(file_path: str, path: str = ".", archive_format: str = "auto") -> bool:
         folder = os.path.abspath(path)
         os.makedirs(folder, exist_ok=True)
-        # Keras 2 gives the folder in which downloads are; Keras 3 one for this archive.
+        # Keras 2 passes the download folder; Keras 3 a folder for this archive.
         with tempfile.TemporaryDirectory(prefix=".unpacked.", dir=os.path.dirname(folder) if KERAS_3 else folder) as temporary:
             is_done = extract(file_path, temporary, archive_format)
             _move_into(temporary, folder)
         return is_done
 
-    module.urlretrieve = urlretrieve
-    setattr(module, name, extract_archive)
+    patch.set(module, "urlretrieve", urlretrieve)
+    patch.set(module, name, extract_archive)
+
+
+@patch("`tf.train.Checkpoint` writes on all ranks; in a shared folder, each would move the others' unfinished files.")
+def patch_checkpoint_saving(patch: Patch) -> None:
+    """Saves checkpoints atomically, also those of `CheckpointManager`."""
+    save = checkpoint.TrackableSaver.save
+
+    def save_atomically(self: checkpoint.TrackableSaver, file_prefix: object, *args: object, **kwargs: object) -> tf.Tensor:
+        if not is_local(file_prefix) or not tf.executing_eagerly():
+            return save(self, file_prefix, *args, **kwargs)
+        write_and_move(str(file_prefix), lambda path: save(self, path, *args, **kwargs))
+        return tf.constant(str(file_prefix))
+
+    patch.set(checkpoint.TrackableSaver, "save", save_atomically)
 
 
 def _move_into(source: str, target: str) -> None:
-    """Moves what is in a folder: whole folders, and into those that are there, one file after the other."""
+    """Moves a folder's entries, and merges those that exist as folders in the target."""
     for name in os.listdir(source):
         here, there = os.path.join(source, name), os.path.join(target, name)
         try:
             os.replace(here, there)
-        except OSError:  # a folder with something in it
+        except OSError:  # a non-empty folder
             if not os.path.isdir(there):
                 raise
             _move_into(here, there)
 
 
-def _atomic(write: Callable[..., Any]) -> Callable[..., Any]:
+def _atomic(write: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(write)
-    def write_and_rename(model: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    def write_and_rename(model: keras.Model, filepath: str, *args: object, **kwargs: object) -> object:
         if not is_ours(getattr(model, "distribute_strategy", None)):
             return write(model, filepath, *args, **kwargs)
         with gathered_optimizer_state(model):
-            asks_before = False in (kwargs.get("overwrite"), *args[:1])
-            if asks_before or not is_local(filepath) or os.path.isdir(filepath):
+            may_prompt = False in (kwargs.get("overwrite"), *args[:1])
+            if may_prompt or not is_local(filepath) or os.path.isdir(filepath):
                 return write(model, filepath, *args, **kwargs)
             return write_and_move(str(filepath), lambda path: write(model, path, *args, **kwargs))
 
     return write_and_rename
 
 
-def gathered_optimizer_state(model: Any) -> Any:
-    """A context in which a model can be saved whose optimizer's slots are dealt out over ranks, all of which must enter it."""
+def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextManager[None]:
+    """A context in which sharded optimizer state is gathered, so that it can be saved; all ranks must enter it."""
     return runner_of(model.distribute_strategy).updater.gathered(getattr(model, "optimizer", None))
 
 
-def is_local(path: Any) -> bool:
-    """Whether a path is one of this machine's file system."""
+def is_local(path: object) -> bool:
+    """Whether a path is on the local file system."""
     return isinstance(path, str | os.PathLike) and "://" not in str(path)
 
 
-def write_and_move(path: str, write: Callable[[str], Any]) -> Any:
-    """Lets files be written in a temporary folder, and moves them when whole: to `path`, and to names that begin like it."""
+def write_and_move(path: str, write: Callable[[str], object]) -> object:
+    """Calls `write` with a temporary path, then moves its files to `path` and to names with that prefix."""
     folder, base = os.path.split(path)
     os.makedirs(folder or os.curdir, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{base}.", dir=folder or os.curdir) as temporary:
         result = write(os.path.join(temporary, base))
-        # The one that names the others comes last.
+        # The index, which refers to the other files, comes last.
         for name in sorted(os.listdir(temporary), key=lambda name: name in (base, f"{base}.index")):
             os.replace(os.path.join(temporary, name), os.path.join(folder, name))
     return result

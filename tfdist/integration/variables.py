@@ -1,48 +1,52 @@
-"""Variables of which each replica has a copy."""
+"""Distributed variables, of which each replica has a copy."""
 
-from typing import Any
+from __future__ import annotations
+
+from collections.abc import Callable
 
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
 from tfdist._compat.variables import depends_on_samples, ops_behind
+from tfdist.errors import UsageError
 from tfdist.state.placement import Owned, Placement, REPLICATED
 from tfdist.step.replicas import corrector
+from tfdist.step.step import Step
 
 
 class _Replicated:
-    """What a plain variable can do and TensorFlow's distributed ones cannot: `int(optimizer.iterations)`.
+    """Adds `int()` and `float()`, which TensorFlow's distributed variables lack.
 
-    Attributes of ours are of the class: TensorFlow looks for others in one of the copies, which takes 0.1 ms.
+    Our attributes have class defaults: TensorFlow looks up a missing one in a copy, which takes 0.1 ms.
     """
 
     tfdist_placement: Placement = REPLICATED
-    tfdist_total: Any = None
+    tfdist_total: tf.Variable | None = None
 
-    def __int__(self: Any) -> int:
+    def __int__(self: tf.Variable) -> int:
         return int(self.numpy())
 
-    def __float__(self: Any) -> float:
+    def __float__(self: tf.Variable) -> float:
         return float(self.numpy())
 
 
 class OnReadVariable(_Replicated, values.SyncOnReadVariable):
-    """A metric's state, or Keras 2's moving statistics: each replica writes its own copy.
+    """A sync-on-read variable: metric state, or Keras 2's moving statistics. Each replica writes its own copy.
 
-    Outside of a replica, it is read without asking the other ranks: a sum from `tfdist_total`, a mean from the first copy, both of
-    which every step brings up to date. So any rank may read, print and save it when it likes.
+    Reading it outside of a replica needs no collective, so any rank may do so at any time: a sum comes from `tfdist_total`, a mean
+    from the first copy, and every step updates both.
     """
 
-    def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
+    def _update_replica(self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object) -> object:
         step, copy = self._distribute_strategy.extended.runner.context.step, self._get_on_device_or_primary()
         if step is None:
             return update_fn(copy, value, **kwargs)
         mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
         if self._aggregation == tf.VariableAggregation.SUM or mean:
             step.written.setdefault(id(self), self)
-        return _update_with_rows(step, copy, update_fn, value, **kwargs)
+        return _update_unless_empty(step, copy, update_fn, value, **kwargs)
 
-    def _get_cross_replica(self) -> Any:
+    def _get_cross_replica(self) -> tf.Tensor:
         has_peers = self._distribute_strategy.extended.group.active_world.has_peers
         if has_peers and self._aggregation == tf.VariableAggregation.SUM:
             return tf.identity(self.tfdist_total)
@@ -50,7 +54,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             return tf.identity(self._get_replica(0))
         return super()._get_cross_replica()
 
-    def assign(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+    def assign(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
         if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
             return super().assign(value, *args, **kwargs)
         value = tf.cast(tf.convert_to_tensor(value), self.dtype)
@@ -58,7 +62,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         self.distribute_total(value)
         return result
 
-    def assign_add(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+    def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
         # Keras 2's metrics do so, also in a loop outside of replicas.
         if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
             return super().assign_add(value, *args, **kwargs)
@@ -69,47 +73,47 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             return super().assign_sub(value, *args, **kwargs)
         return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
 
-    def distribute_total(self, total: Any) -> None:
-        """Makes the copies of all ranks sum up to a value: TensorFlow gives each a part, of integers a rounded one."""
-        holds_it = self._distribute_strategy.extended.group.rank == 0
+    def distribute_total(self, total: tf.Tensor) -> None:
+        """Makes the copies of all ranks sum to a value; TensorFlow would divide it among them, and round integers."""
+        is_chief = self._distribute_strategy.extended.group.rank == 0
         for index, copy in enumerate(self.values):
-            copy.assign(total if holds_it and index == 0 else tf.zeros_like(total))
+            copy.assign(total if is_chief and index == 0 else tf.zeros_like(total))
         if self.tfdist_total is not None:
             self.tfdist_total.assign(total)
 
-    def _gather_saveables_for_checkpoint(self) -> Any:
-        # TensorFlow would give each copy a part here too.
-        return {key: lambda name=self._common_name: _Saved(self, name) for key in super()._gather_saveables_for_checkpoint()}
+    def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
+        # TensorFlow would divide a restored sum among the copies too.
+        return {
+            key: lambda name=self._common_name: _OnReadSaveable(self, name) for key in super()._gather_saveables_for_checkpoint()
+        }
 
     def _is_in_replica(self) -> bool:
         context = tf.distribute.get_replica_context()
         return values_util.in_replica_update_context() or (context is not None and context.strategy is self._distribute_strategy)
 
 
-class _Saved(values._SyncOnReadSaveable):
-    """What a checkpoint holds of such a variable."""
-
-    def restore(self, restored_tensors: Any, restored_shapes: Any) -> Any:
+class _OnReadSaveable(values._SyncOnReadSaveable):
+    def restore(self, restored_tensors: list[tf.Tensor], restored_shapes: object) -> object:
         if self._sync_on_read_variable.aggregation != tf.VariableAggregation.SUM:
             return super().restore(restored_tensors, restored_shapes)
         return self._sync_on_read_variable.distribute_total(restored_tensors[0])
 
 
 class MirroredVariable(_Replicated, values.MirroredVariable):
-    """A variable that is equal on all replicas; what replicas write to their own copies is averaged after the step."""
+    """A mirrored variable; what replicas write to their own copies is averaged after the step."""
 
-    def _get(self) -> Any:
-        ownership = self.tfdist_placement
-        if tf.executing_eagerly() and isinstance(ownership, Owned) and not ownership.is_whole:
-            raise RuntimeError(
-                "Another rank has these values now. In a pipeline over ranks, each has the weights of its own stages until the "
-                "epoch ends: read others in `on_epoch_end`. What an optimizer keeps for them, as with `shard_optimizer`, it has "
-                "until `fit` ends: save by ModelCheckpoint, or on all ranks by `model.save`. Received: "
-                f"{self.name}, read within `fit`."
+    def _get(self) -> tf.Variable:
+        placement = self.tfdist_placement
+        if tf.executing_eagerly() and isinstance(placement, Owned) and not placement.is_whole:
+            raise UsageError(
+                "A variable that another rank owns was read within `fit`. In a pipeline over ranks, read the weights of other "
+                "stages in `on_epoch_end`. Their optimizer state, like that of `shard_optimizer`, is gathered when `fit` ends: "
+                "until then save with ModelCheckpoint, or with `model.save` on all ranks.",
+                variable=self.name,
             )
         return super()._get()
 
-    def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
+    def _update_replica(self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object) -> object:
         step = self._distribute_strategy.extended.runner.context.step
         if step is None or self._aggregation != tf.VariableAggregation.NONE or self.tfdist_slot_of is not None:
             return super()._update_replica(update_fn, value, **kwargs)
@@ -118,30 +122,32 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             value, is_local = current.for_variable(self._get_on_device_or_primary(), value)
         if not self.dtype.is_floating:
             return super()._update_replica(update_fn, value, **kwargs)
-        # Of ranks that step apart, a teacher follows its own student, though its weights look as if an optimizer changed them.
-        # A number that a step keeps in a `tf.Variable` is trainable too, unless its writer says otherwise.
+        # In local steps a teacher follows its own student, though its weights look as if an optimizer updated them.
+        # A scalar that a step stores in a `tf.Variable` is trainable by default.
         may_differ = step.is_isolated or not self.trainable or self.shape.rank == 0
-        if may_differ or (is_local is None and not self._distribute_strategy.pipelined and _is_drawn(value)):
+        if may_differ or (is_local is None and not self._distribute_strategy.pipelined and _is_random(value)):
             step.written.setdefault(id(self), self)
-            if step.is_isolated and not self.trainable:  # no other rank's rows come in place of its own
-                return _update_with_rows(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
+            if step.is_isolated and not self.trainable:  # no other rank's samples make up for an empty shard
+                return _update_unless_empty(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
         elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
             step.by_hand.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 
 
-def _is_drawn(value: Any) -> bool:
-    """Whether it is made of random numbers, as noise on a weight is: each replica draws others. Eagerly, nobody knows."""
+def _is_random(value: tf.Tensor) -> bool:
+    """Whether a value depends on random numbers, which differ between replicas; assumed in eager mode."""
     return tf.executing_eagerly() or any("Random" in op.type or "TruncatedNormal" in op.type for op in ops_behind(value))
 
 
-def _update_with_rows(step: Any, copy: Any, update_fn: Any, value: Any, **kwargs: Any) -> Any:
-    """Updates a replica's copy if the replica has rows: the mean over none is NaN, and would stay."""
+def _update_unless_empty(
+    step: Step, copy: tf.Variable, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
+) -> object:
+    """Updates a replica's copy unless its shard is empty: the mean over no samples is NaN, and would persist."""
     has_samples = True if step.shards is None else step.shards[values_util.get_current_replica_id_as_int()].has_samples
     if has_samples is True:
         return update_fn(copy, value, **kwargs)
     before = copy.read_value()
-    # The order is said, since a pipeline's stages are traced without TensorFlow's own.
+    # Pipeline stages are traced without automatic control dependencies.
     with tf.control_dependencies([before]):
         updated = update_fn(copy, value, **kwargs)
     with tf.control_dependencies([getattr(updated, "op", updated)]):

@@ -1,4 +1,4 @@
-"""Who does what for all ranks in a `fit`, and goes on with it when that rank is lost."""
+"""Assigns the callbacks that write files to one rank, with failover when that rank is lost."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from typing import Any
 
 import numpy as np
 
+from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
+from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.saving import gathered_optimizer_state
 from tfdist.step.components import Recovery
 
-LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}  # with the attribute of the path
+LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}  # the attribute with the path
 
 
 def hash_paths(paths: Sequence[str]) -> int:
-    """One number for each set of files, wherever a rank's working directory is; -1 for none."""
-    places = [path if "://" in path else os.path.abspath(path) for path in paths]
-    return zlib.crc32("\n".join(places).encode()) if places else -1
+    """A fingerprint of a list of paths, independent of the working directory; -1 for none."""
+    keys = [path if "://" in path else os.path.abspath(path) for path in paths]
+    return zlib.crc32("\n".join(keys).encode()) if keys else -1
 
 
 def _hash_log(logger: keras.callbacks.Callback) -> int:
@@ -30,31 +32,27 @@ def _hash_log(logger: keras.callbacks.Callback) -> int:
 
 
 class ChiefCallbacks:
-    """Who does what for all ranks in a `fit`, and who does it when that rank is lost.
-
-    Args:
-        recovery: What happens when a rank is lost.
-        group: Who is there.
-        checkpoints: Stands for the files of this rank's ModelCheckpoints; -1 if it has none.
+    """Decides which rank runs the file-writing callbacks of one `fit`, and which ranks stand by.
 
     Attributes:
-        is_written: For each rank, whether one before it on its host writes the same checkpoints.
+        checkpoints: The fingerprint of the paths of this rank's ModelCheckpoints.
+        is_written: For each rank, whether a lower rank of its host writes the same checkpoints.
     """
 
     def __init__(self, recovery: Recovery, group: ProcessGroup, checkpoints: int) -> None:
         self._recovery, self._group, self.checkpoints = recovery, group, checkpoints
         self.is_written: list[bool] = []
-        self._heirs: list[Any] = []
+        self._standbys: list[_StandbyCallback | StandbySaver] = []
         self._logs: list[int] = []
-        self._standby_loggers: list[tuple[int, _Heir]] = []
+        self._standby_loggers: list[tuple[int, _StandbyCallback]] = []
 
-    def divide(self, callbacks: list[Any], call: Any) -> list[Any]:
-        """The callbacks of this rank: in an elastic job, the backup and the progress bar are on rank 0, and its heirs."""
+    def assign(self, callbacks: list[keras.callbacks.Callback], call: Call) -> list[keras.callbacks.Callback]:
+        """This rank's callbacks; in an elastic job rank 0 has the backup and the progress bar, and the others stand by."""
         if not self._recovery.is_elastic:
             return callbacks
         if self._group.rank:
-            callbacks = [self._heir(each) if type(each) is keras.callbacks.BackupAndRestore else each for each in callbacks]
-            callbacks += [self._heir(keras.callbacks.ProgbarLogger(), verbose=1)] if call.is_silenced else []
+            callbacks = [self._standby(each) if type(each) is keras.callbacks.BackupAndRestore else each for each in callbacks]
+            callbacks += [self._standby(keras.callbacks.ProgbarLogger(), verbose=1)] if call.is_silenced else []
         return self._recovery.wrap_callbacks(callbacks, self._take_over)
 
     def assign_loggers(self, callbacks: list[keras.callbacks.Callback], most: int) -> list[keras.callbacks.Callback]:
@@ -62,13 +60,13 @@ class ChiefCallbacks:
         self._logs = [_hash_log(each) for each in callbacks if type(each) in LOGGERS]
         taken = self._logs_of_lower_ranks(self._group.all_gather_stacked, self._group.rank, most)
         if self._recovery.is_joining:
-            taken = set(self._logs)  # it learns the paths of the others when it joins them
+            taken = set(self._logs)  # it learns the others' paths when it joins
         assigned = []
         for each in callbacks:
             if type(each) not in LOGGERS or _hash_log(each) not in taken:
                 assigned.append(each)
             elif self._recovery.is_elastic:
-                assigned.append(_Heir(each, self._finished))
+                assigned.append(_StandbyCallback(each, self._num_committed))
                 self._standby_loggers.append((_hash_log(each), assigned[-1]))
         return assigned
 
@@ -78,82 +76,82 @@ class ChiefCallbacks:
         padded = np.array(self._logs + [-1] * (most - len(self._logs)), np.int64)
         return set(all_gather(padded).reshape(-1, most)[:rank].ravel().tolist())
 
-    def saved_elsewhere(self, model: Any) -> SavedElsewhere:
-        """In the place of a model that another rank of this host saves, or may come to."""
-        self._heirs.append(SavedElsewhere(model, self._saves, self._finished))
-        return self._heirs[-1]
+    def standby_saver(self, model: keras.Model) -> StandbySaver:
+        """A stand-in for a model that another rank of this host saves, now or after a reconfiguration."""
+        self._standbys.append(saver := StandbySaver(model, self._is_writer, self._num_committed))
+        return saver
 
-    def _saves(self) -> bool:
-        self._recovery.exit_if_evicted()  # after a slow callback, its model is older than theirs
+    def _is_writer(self) -> bool:
+        self._recovery.exit_if_evicted()  # after a slow callback, its model may be stale
         return not self.is_written[self._group.rank]
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
-        """Learns what `checkpoints` is on each rank."""
-        places = list(zip(self._group.active_world.topology.hosts, numbers, strict=True))
-        self.is_written = [place[1] >= 0 and place in places[:rank] for rank, place in enumerate(places)]
+        """Computes `is_written` from each rank's `checkpoints`."""
+        keys = list(zip(self._group.active_world.topology.hosts, numbers, strict=True))
+        self.is_written = [key[1] >= 0 and key in keys[:rank] for rank, key in enumerate(keys)]
 
-    def _take_over(self, control: Any) -> None:
+    def _take_over(self, control: ControlPlane) -> None:
         table = control.all_gather_array(np.array([[self.checkpoints, len(self._logs)]]))
         self.compare_checkpoints(table[:, 0].tolist())
         taken = self._logs_of_lower_ranks(control.all_gather_array, control.rank, int(table[:, 1].max()))
         for log, logger in self._standby_loggers:
             logger.take_over(is_first=log not in taken)
-        for heir in self._heirs:
-            heir.take_over(is_first=control.rank == 0)
+        for standby in self._standbys:
+            standby.take_over(is_first=control.rank == 0)
 
-    def _heir(self, callback: Any, **params: Any) -> _Heir:
-        self._heirs.append(_Heir(callback, self._finished, **params))
-        return self._heirs[-1]
+    def _standby(self, callback: keras.callbacks.Callback, **params: object) -> _StandbyCallback:
+        self._standbys.append(standby := _StandbyCallback(callback, self._num_committed, **params))
+        return standby
 
-    def _finished(self) -> int:
+    def _num_committed(self) -> int:
         return self._recovery.num_committed
 
 
-class _Heir(keras.callbacks.Callback):
-    """A callback of Keras's that sleeps until this rank is the first, and goes on where that one's was.
+class _StandbyCallback(keras.callbacks.Callback):
+    """Holds a Keras callback inactive until this rank becomes the chief, then continues where the lost rank stopped.
 
-    `finished` says how many attempts the ranks have finished (see `Retrier`); `params` are told besides what `fit` tells all.
+    `num_committed` counts the operations that all ranks have finished; `params` are added to those that `fit` sets.
     """
 
-    def __init__(self, callback: Any, finished: Callable[[], int], **params: Any) -> None:
+    def __init__(self, callback: keras.callbacks.Callback, num_committed: Callable[[], int], **params: object) -> None:
         super().__init__()
-        self._callback, self._finished, self._more = callback, finished, params
-        self._is_awake = False
+        self._callback, self._num_committed, self._extra_params = callback, num_committed, params
+        self._is_active = False
         self._epoch: int | None = None
-        self._ended: tuple[int, Any] = (-1, ((), {}))
+        self._last_epoch_end: tuple[int, tuple[Any, ...], dict[str, object]] = (-1, (), {})
 
-    def hear(self, hook: str, *args: Any, **kwargs: Any) -> None:
-        """Passes a hook on, if it is this rank's turn."""
-        if self._is_awake:
+    def dispatch(self, hook: str, *args: object, **kwargs: object) -> None:
+        """Forwards a hook if active, and otherwise records what a failover needs."""
+        if self._is_active:
             getattr(self._callback, hook)(*args, **kwargs)
         elif hook == "on_epoch_begin":
             self._epoch = args[0]
         elif hook == "on_epoch_end":
-            self._epoch, self._ended = None, (self._finished(), (args, kwargs))
+            self._epoch, self._last_epoch_end = None, (self._num_committed(), args, kwargs)
         elif hook == "on_train_end":
-            self._is_awake = True  # too late to be woken
+            self._is_active = True  # too late to take over
 
     def take_over(self, *, is_first: bool) -> None:
-        """Wakes up if this rank is the first now, between two steps."""
-        if self._is_awake or not is_first:
+        """Becomes active if this rank is now the first; called between two steps."""
+        if self._is_active or not is_first:
             return
-        self._is_awake = True
+        self._is_active = True
         callback = self._callback
-        callback.set_params({**self.params, **self._more})
+        callback.set_params({**self.params, **self._extra_params})
         callback.set_model(self.model)
         if isinstance(callback, keras.callbacks.CSVLogger):
             callback.append = True
-        if not isinstance(callback, keras.callbacks.BackupAndRestore):  # which would read what was saved
+        if not isinstance(callback, keras.callbacks.BackupAndRestore):  # which would restore the backup
             callback.on_train_begin()
-        finished, (args, kwargs) = self._ended
-        if finished == self._finished() and not _has_written(callback, args[0]):
-            callback.on_epoch_end(*args, **kwargs)  # the rank that was lost may have been at it
+        committed, args, kwargs = self._last_epoch_end
+        if committed == self._num_committed() and not _has_written(callback, args[0]):
+            callback.on_epoch_end(*args, **kwargs)  # the lost rank may not have finished it
         if self._epoch is not None:
             callback.on_epoch_begin(self._epoch)
 
 
-def _has_written(callback: Any, epoch: int) -> bool:
-    """Whether an end of an epoch is told already, or need not be."""
+def _has_written(callback: keras.callbacks.Callback, epoch: int) -> bool:
+    """Whether the end of an epoch is already logged, or need not be."""
     if isinstance(callback, keras.callbacks.CSVLogger):
         lines = pathlib.Path(callback.filename).read_text().splitlines()
         return bool(lines) and lines[-1].startswith(f"{epoch}{callback.sep}")
@@ -162,37 +160,37 @@ def _has_written(callback: Any, epoch: int) -> bool:
 
 for _hook in dir(keras.callbacks.Callback):
     if _hook.startswith("on_") and _hook != "on_train_begin":
-        setattr(_Heir, _hook, functools.partialmethod(_Heir.hear, _hook))
+        setattr(_StandbyCallback, _hook, functools.partialmethod(_StandbyCallback.dispatch, _hook))
 
 
-class SavedElsewhere:
-    """In the place of a model that another rank saves, until `is_mine` says that this one is to save it."""
+class StandbySaver:
+    """Stands in for the model of a ModelCheckpoint, and saves it only while `is_writer` returns True."""
 
-    def __init__(self, model: Any, is_mine: Callable[[], bool], finished: Callable[[], int]) -> None:
-        self._model, self._is_mine, self._finished = model, is_mine, finished
-        self._left_out: tuple[int, Callable[[], None]] | None = None
+    def __init__(self, model: keras.Model, is_writer: Callable[[], bool], num_committed: Callable[[], int]) -> None:
+        self._model, self._is_writer, self._num_committed = model, is_writer, num_committed
+        self._skipped: tuple[int, Callable[[], None]] | None = None
 
     @property
-    def metrics(self) -> Any:
-        """By which Keras sees whether more is better of what it monitors."""
+    def metrics(self) -> list[keras.metrics.Metric]:
+        """Keras infers the mode of the monitored metric from these."""
         return self._model.metrics
 
-    def save(self, *args: Any, **kwargs: Any) -> None:
+    def save(self, *args: object, **kwargs: object) -> None:
         self._save(lambda: self._model.save(*args, **kwargs))
 
-    def save_weights(self, *args: Any, **kwargs: Any) -> None:
+    def save_weights(self, *args: object, **kwargs: object) -> None:
         self._save(lambda: self._model.save_weights(*args, **kwargs))
 
     def take_over(self, *, is_first: bool) -> None:
-        """Saves again what a rank that was lost was saving; nothing has been trained since."""
-        del is_first  # of its host, it may be
-        if self._left_out and self._left_out[0] == self._finished() and self._is_mine():
-            self._left_out[1]()
+        """Repeats the save that a lost rank may not have finished, if no step was taken since."""
+        del is_first  # what counts is to be the first of a host
+        if self._skipped and self._skipped[0] == self._num_committed() and self._is_writer():
+            self._skipped[1]()
 
     def _save(self, save: Callable[[], None]) -> None:
-        if self._is_mine():
+        if self._is_writer():
             save()
         else:
-            with gathered_optimizer_state(self._model):  # who saves needs those of this rank
+            with gathered_optimizer_state(self._model):  # the writer needs this rank's shard
                 pass
-            self._left_out = self._finished(), save
+            self._skipped = self._num_committed(), save

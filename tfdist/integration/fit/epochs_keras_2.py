@@ -1,4 +1,6 @@
-"""What hands out the steps of `fit` in Keras 2."""
+"""The epoch iterator of Keras 2."""
+
+from __future__ import annotations
 
 import types
 from collections.abc import Iterator
@@ -7,27 +9,28 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._compat.calls import note_epochs
-from tfdist._compat.keras_version import keras_module
+from tfdist._compat.keras_version import keras, keras_module
+from tfdist._compat.patches import Patch, patch
 from tfdist.integration.fit.inputs import with_local_shards
-from tfdist.integration.fit.step_hooks import BetweenSteps
+from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 
 data_adapter: Any = keras_module("src.engine.data_adapter")
 
 
-class Epochs(BetweenSteps, data_adapter.DataHandler):
-    """Keras's own, which also says where it is, and can begin elsewhere, by the same methods as that of Keras 3."""
+class Epochs(StepHooks, data_adapter.DataHandler):
+    """Keras's data handler, which also reports its training position and resumes from one, like that of Keras 3."""
 
-    _dataset: Any
+    _dataset: tf.data.Dataset
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: object, **kwargs: object) -> None:
         given = with_local_shards(kwargs, tf.distribute.get_strategy())
         if given is not kwargs and not given["model"].built:
-            data_adapter.KerasSequenceAdapter(**kwargs)  # which builds it, by a batch of the user's
+            data_adapter.KerasSequenceAdapter(**kwargs)  # builds the model from one of the user's batches
         super().__init__(*args, **given)
-        self.iterator: Any = None  # that of the data, since the first epoch
+        self.iterator: object = None  # of the dataset, from the first epoch on
         if getattr(self._dataset, "is_per_rank", False) and not self._steps_per_epoch:
-            # Keras has counted the steps of the user's dataset, which other ranks have more or less of.
+            # Keras has counted the steps of the user's dataset, which differ by rank.
             steps = int(self._dataset.cardinality)
             self.set_steps(steps if steps >= 0 else None)
         note_epochs(self)
@@ -40,34 +43,34 @@ class Epochs(BetweenSteps, data_adapter.DataHandler):
         self._inferred_steps = steps
 
     def place_between(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
-        """The place before the first step of an epoch; `has_begun`: whether callbacks were told so, which is when it is read."""
+        """The position before an epoch's first step; its iterator exists if `on_epoch_begin` was called (`has_begun`)."""
         return TrainingPosition(epoch, 0, self.iterators_made() - has_begun, 0)
 
     def place_within(self, epoch: int, step: int) -> TrainingPosition:
         return TrainingPosition(epoch, step, self.iterators_made() - 1, step)
 
-    def go_on(self, model: Any, place: TrainingPosition) -> None:
-        # What Keras asks, once training has begun, for the epoch and the step to begin with.
+    def go_on(self, model: keras.Model, position: TrainingPosition) -> None:
+        # Keras asks this object for the initial epoch and step.
         model._training_state = types.SimpleNamespace(
-            _epoch=place.epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (place.epoch, place.step)
+            _epoch=position.epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (position.epoch, position.step)
         )
         if isinstance(self._adapter, data_adapter.KerasSequenceAdapter):
-            for _ in range(place.epoch - self._initial_epoch):  # users change the order of their rows when they are told
+            for _ in range(position.epoch - self._initial_epoch):  # users reshuffle in this hook
                 self._adapter.on_epoch_end()
         if not self._adapter.should_recreate_iterator():
-            self._dataset = self._dataset.skip((place.epoch - self._initial_epoch) * self._inferred_steps)
+            self._dataset = self._dataset.skip((position.epoch - self._initial_epoch) * self._inferred_steps)
             return
-        # One more is made before the first epoch's.
-        for _ in range(place.iterators - 1 - self.iterators_made(place.iterators - 1)):
+        # Keras creates one more before that of the first epoch.
+        for _ in range(position.iterators - 1 - self.iterators_made(position.iterators - 1)):
             iter(self._dataset)
 
-    def enumerate_epochs(self) -> Iterator[Any]:
+    def enumerate_epochs(self) -> Iterator[tuple[int, object]]:
         for epoch, iterator in super().enumerate_epochs():
             self.iterator = iterator
             yield epoch, iterator
 
     def steps(self) -> Iterator[int]:
-        return self.telling(super().steps())
+        return self.with_hooks(super().steps())
 
     def iterators_made(self, unknown: int = 0) -> int:
         return int(getattr(self._dataset, "iterators_made", unknown))
@@ -76,7 +79,7 @@ class Epochs(BetweenSteps, data_adapter.DataHandler):
 class DatasetAdapter(data_adapter.DatasetAdapter):
     """Treats a dataset that our strategy has distributed as a plain one: an epoch is one pass over it.
 
-    Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and never starts it again.
+    Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and never restarts it.
     """
 
     def __init__(self, x: object, *args: object, **kwargs: object) -> None:
@@ -96,7 +99,9 @@ class DatasetAdapter(data_adapter.DatasetAdapter):
         super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)  # it only checks that there is a number
 
 
-def patch_epoch_iterator() -> None:
-    data_adapter.DataHandler = Epochs
-    adapters = data_adapter.ALL_ADAPTER_CLS
-    adapters[adapters.index(data_adapter.DatasetAdapter)] = DatasetAdapter
+@patch("`fit` has no hook for its data handler, and treats every distributed dataset as endless.")
+def patch_epoch_iterator(patch: Patch) -> None:
+    """Installs `Epochs` and `DatasetAdapter`."""
+    adapters = [DatasetAdapter if each is data_adapter.DatasetAdapter else each for each in data_adapter.ALL_ADAPTER_CLS]
+    patch.set(data_adapter, "DataHandler", Epochs)
+    patch.set(data_adapter, "ALL_ADAPTER_CLS", adapters)

@@ -1,51 +1,54 @@
-"""What callbacks ask of the `fit` that runs them."""
+"""The running `fit`, as callbacks see it: its data, its steps and its position."""
+
+from __future__ import annotations
 
 from typing import Any, NamedTuple
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.data.grain_batches import read_grain
+from tfdist.errors import UsageError
 from tfdist.state.position import TrainingPosition
 
 _DEFAULT_BATCH_SIZE = 32
 
 
 class FitData(NamedTuple):
-    """What `fit` was given to train on."""
+    """The training data of a `fit`."""
 
     x: Any
-    batch_size: int | None  # where it was given, or can be seen without looking into a dataset
-    has_steps: bool  # whether the user said how many steps an epoch has
+    batch_size: int | None  # if it was given, or is known without reading a dataset
+    has_steps: bool  # whether `steps_per_epoch` was given
     initial_epoch: int
 
 
 def running_fit() -> Call:
-    """The `fit` that is running, else an error; its `epochs` say where it is, and can begin elsewhere."""
+    """The running `fit`; its `epochs` report the training position, and resume from one."""
     call = current_call()
     if call is None or call.method != "fit":
-        raise RuntimeError("This callback works inside `fit` only. Received: a call from elsewhere.")
+        raise UsageError("This callback works only inside `fit`; pass it in `callbacks`.", method=call and call.method)
     return call
 
 
 def fit_data() -> FitData:
-    """What the `fit` that is running was given."""
+    """The training data of the running `fit`."""
     call = running_fit()
     given, x = call.arguments, call.arguments.get("x")
-    # By these, callbacks that resume training tell Keras 3 and Keras 2.
+    # Callbacks that resume training set these, for Keras 3 and Keras 2.
     initial = getattr(call.model, "_initial_epoch", None) or getattr(getattr(call.model, "_training_state", None), "_epoch", None)
     initial = initial or given.get("initial_epoch") or 0
     return FitData(x, _batch_size(x, given.get("batch_size")), bool(given.get("steps_per_epoch")), int(initial))
 
 
 def is_validated_each_epoch() -> bool:
-    """Whether the `fit` that is running validates after each epoch, if at all."""
+    """Whether the running `fit` validates after each epoch, if at all."""
     return running_fit().arguments.get("validation_freq", 1) == 1
 
 
 def set_steps(steps: int | None) -> None:
-    """Tells the `fit` that is running, and its callbacks, how many steps the epoch has that begins; None if that is not known."""
+    """Sets the number of steps of the epoch that begins, for `fit` and its callbacks; None if unknown."""
     running_fit().epochs.set_steps(steps)
     for callback in fit_callbacks():
         if getattr(callback, "params", None) is not None:
@@ -55,20 +58,20 @@ def set_steps(steps: int | None) -> None:
 
 
 def steps_of_execution() -> tuple[int, bool | None]:
-    """How many steps the running `fit` takes at once now, and whether the epoch ends with them; None if that is not known."""
+    """The number of steps in the current execution, and whether it is the epoch's last; None if unknown."""
     call = current_call()
     if call is not None and call.method == "train_on_batch":
         return 1, True  # an epoch of one step
     return running_fit().epochs.execution()
 
 
-def fit_callbacks() -> list[Any]:
-    """The callbacks of the `fit` that is running, also those that Keras has added."""
+def fit_callbacks() -> list[keras.callbacks.Callback]:
+    """The callbacks of the running `fit`, including those that Keras has added."""
     return list(running_fit().callbacks.callbacks)
 
 
-def data_position() -> Any:
-    """Where the running epoch's iterator is; None if its dataset cannot tell."""
+def data_position() -> tuple[object, object] | None:
+    """The current epoch's iterator with its position; None if the dataset cannot report one."""
     iterator = running_fit().epochs.iterator
     if not hasattr(iterator, "position"):
         return None
@@ -78,24 +81,23 @@ def data_position() -> Any:
         return None
 
 
-def go_back(position: Any) -> bool:
-    """Moves the running epoch's iterator to what `data_position` returned; False if that is none, or of an epoch that is over."""
+def go_back(position: tuple[Any, object] | None) -> bool:
+    """Rewinds the iterator to a `data_position`; False if that is None, or of an earlier epoch."""
     if position is None or position[0] is not running_fit().epochs.iterator:
         return False
-    iterator, place = position
-    iterator.go_back(place)
+    position[0].go_back(position[1])
     return True
 
 
-def skip_to(place: TrainingPosition) -> None:
-    """Leaves out the batches that were read before a place; called before the first step of a `fit` that goes on from there."""
+def skip_to(position: TrainingPosition) -> None:
+    """Skips the batches that were read before a position; called before the first step of a resumed `fit`."""
     iterator = running_fit().epochs.iterator
-    for _ in range(place.read):
+    for _ in range(position.read):
         next(iterator)
 
 
-def clear_resume_epoch(model: Any) -> None:
-    """Lets the next `fit` begin where it is told to."""
+def clear_resume_epoch(model: keras.Model) -> None:
+    """Makes the next `fit` start at its own `initial_epoch`."""
     setattr(model, "_initial_epoch" if KERAS_3 else "_training_state", None)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib
 import inspect
 from collections.abc import Callable, Iterator
 
@@ -33,7 +32,11 @@ def patch_model_methods(patch: Patch) -> None:
         note_callbacks(self)
 
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
-    importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}").patch_epoch_iterator()
+    if KERAS_3:  # each module imports only with its own Keras
+        from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
+    else:
+        from tfdist.integration.fit.epochs_keras_2 import patch_epoch_iterator
+    patch_epoch_iterator()
 
 
 def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
@@ -46,7 +49,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         try:
             given = signature.bind(self, *args, **kwargs)
         except TypeError:
-            return method(self, *args, **kwargs)  # which says what is wrong
+            return method(self, *args, **kwargs)  # raises Keras's own error
         given.apply_defaults()
         call, strategy = Call(name, self, given.arguments), self.distribute_strategy
         patch_custom_losses(self)

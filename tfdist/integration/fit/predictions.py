@@ -1,24 +1,27 @@
-"""What replicas predict, put together."""
+"""Gathers the replicas' predictions in the order of the batch."""
 
 import functools
-from typing import Any
+
+import tensorflow as tf
 
 from tfdist._compat.keras_version import KERAS_3, keras_module
+from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 
 
-def patch_predictions() -> None:
-    """Lets Keras take predictions in the order in which our strategy gathers them: that of the batch."""
-    module: Any = keras_module("src.backend.tensorflow.trainer" if KERAS_3 else "src.engine.training")
+@patch("Keras interleaves the predictions of workers, while our shards are consecutive parts of the batch.")
+def patch_predictions(patch: Patch) -> None:
+    """Replaces Keras's concatenation by an all-gather."""
+    module = keras_module("src.backend.tensorflow.trainer" if KERAS_3 else "src.engine.training")
     original = module._multi_worker_concat
 
     @functools.wraps(original)
-    def concat(value: Any, strategy: Any) -> Any:
+    def concat(value: object, strategy: tf.distribute.Strategy) -> object:
         if not is_ours(strategy):
             return original(value, strategy)
         return strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value))
 
-    module._multi_worker_concat = concat
-    # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which that fails on.
+    patch.set(module, "_multi_worker_concat", concat)
+    # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which it rejects.
     of_devices = module.concat
-    module.concat = functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis))
+    patch.set(module, "concat", functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis)))

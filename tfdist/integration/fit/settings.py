@@ -1,4 +1,6 @@
-"""What must be equal on all ranks when a method of a model runs."""
+"""The settings of a Keras call that must be equal on all ranks."""
+
+from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,20 +9,21 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import model_variables, name_and_shape
 
-# What these do to training must be done on every rank. Others, such as loggers, may be on one rank only.
+# These change training, so every rank must have them. Others, such as loggers, may be on one rank only.
 _STEERING = ("EarlyStopping", "LearningRateScheduler", "ReduceLROnPlateau", "TerminateOnNaN")
 _ARGUMENTS = (
     *("batch_size", "epochs", "initial_epoch", "steps_per_epoch", "steps"),
     *("validation_steps", "validation_freq", "shuffle", "class_weight"),
 )
 _NUMBERED = ("name", "build_config", "shared_object_id", "inbound_nodes", "input_layers", "output_layers")
-"""What has names in it that Keras numbers by the order in which a process makes layers, of all its models."""
+"""Config keys with names that Keras numbers in the order in which a process creates layers."""
 
 
 def call_settings(call: Call) -> dict[str, Any]:
-    """Describes a call by what must be equal on all ranks: plain, nested values."""
+    """Describes a call's settings as plain, nested values."""
     model = call.model
     variables = model_variables(model)
     compiled = getattr(getattr(model, "_compile_config", None), "config", None) or {}
@@ -35,19 +38,18 @@ def call_settings(call: Call) -> dict[str, Any]:
 
 
 def script_settings(call: Call) -> dict[str, Any]:
-    """What a script says of its training; how long it is to go on is left out."""
+    """The settings that a resumed script must repeat: all but its variables and the range of epochs."""
     settings = call_settings(call)
     del settings["variables"]
-    settings[call.method] = {
-        name: value for name, value in settings[call.method].items() if name not in ("epochs", "initial_epoch")
-    }
+    for name in ("epochs", "initial_epoch"):
+        settings[call.method].pop(name, None)
     return settings
 
 
 def lasting_settings(call: Call) -> dict[str, Any]:
-    """Those of the script that are the same for whoever has left out the calls before, which build models and change rates.
+    """The script's settings that also hold for a joining worker, which skipped the calls that built models and changed rates.
 
-    A rate that is a number is taken over with the variables.
+    A numeric learning rate arrives with the variables.
     """
     settings = script_settings(call)
     del settings["num_trainable_variables"]
@@ -56,14 +58,14 @@ def lasting_settings(call: Call) -> dict[str, Any]:
     return settings
 
 
-def _without_rates(config: Any) -> Any:
+def _without_rates(config: object) -> object:
     if not isinstance(config, Mapping):
         return config
     is_rate = {name: name == "learning_rate" and not isinstance(value, Mapping) for name, value in config.items()}
     return {name: _without_rates(value) for name, value in config.items() if not is_rate[name]}
 
 
-def _arguments(call: Call) -> dict[str, Any]:
+def _arguments(call: Call) -> dict[str, object]:
     given = call.arguments
     plain = {name: _describe(given[name]) for name in _ARGUMENTS if name in given}
     if call.method == "fit":
@@ -77,7 +79,7 @@ def _arguments(call: Call) -> dict[str, Any]:
     return plain
 
 
-def _layers(model: Any) -> Any:
+def _layers(model: keras.Model) -> list[dict[str, object]]:
     """The configuration of the model, or of each layer where a subclassed model has none."""
     config = _config(model)
     if "layers" in config:
@@ -85,19 +87,19 @@ def _layers(model: Any) -> Any:
     return [{"class": type(layer).__name__, **_config(layer)} for layer in getattr(model, "layers", [])]
 
 
-def _config(thing: Any) -> dict[str, Any]:
+def _config(thing: keras.layers.Layer) -> dict[str, Any]:
     try:
         return _plain(thing.get_config())
-    except Exception:  # it is the user's, and may never have been called
+    except Exception:  # user code, which may never have been called
         return {}
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: object) -> Any:
     """Nested plain values; names that Keras numbers by the order of creation are left out."""
     if isinstance(value, Mapping) and str(value.get("class_name")).endswith("Policy"):
-        return " ".join(map(str, value["config"].values()))  # of a dtype, the name is all that it has
+        return " ".join(map(str, value["config"].values()))  # a dtype policy has only a name
     if isinstance(value, Mapping) and "lambda" in (str(value.get("class_name")).strip("_"), value.get("function_type")):
-        return "a lambda"  # its code has the script's place in it, which may be another one on each host
+        return "a lambda"  # its code holds the script's path, which may differ by host
     if isinstance(value, Mapping):
         return {str(key): _plain(inner) for key, inner in value.items() if key not in _NUMBERED}
     if isinstance(value, list | tuple):
@@ -105,7 +107,7 @@ def _plain(value: Any) -> Any:
     return _describe(value)
 
 
-def _describe(thing: Any) -> Any:
+def _describe(thing: object) -> object:
     if isinstance(thing, Mapping):
         return {str(key): _describe(inner) for key, inner in thing.items()}
     if isinstance(thing, list | tuple):

@@ -1,22 +1,24 @@
-"""What happens between the epochs of a `fit`, and between its steps if ranks step apart."""
+"""Hooks around the epochs and steps of `fit`, for the sync policy."""
+
+from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import TypeVar
 
 from tfdist._compat.calls import current_call
+from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
 from tfdist.step.runner import runner_of
 
+_Step = TypeVar("_Step")
 
-class BetweenSteps:
-    """A part of what hands out steps: tells the strategy where a `fit` is."""
 
-    def telling(self: Any, steps: Iterator[Any]) -> Iterator[Any]:
-        """The steps of an epoch, of which the strategy hears when callbacks know that it begins.
+class StepHooks:
+    """A mixin for Keras's epoch iterators, which reports the progress of `fit` to the strategy."""
 
-        If ranks do not exchange in every step, it hears of each before and after, but not of its end if a callback ends the epoch.
-        """
+    def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
+        """The steps of an epoch, with hooks before the first and around each; a callback that ends the epoch skips `end_steps`."""
         model = self._fitted_model()
         if model is None:
             yield from steps
@@ -24,17 +26,17 @@ class BetweenSteps:
         runner = runner_of(model.distribute_strategy)
         if is_ours(model.distribute_strategy) and not runner.sync.has_local_steps:
             runner.compare_weights(model)
-        num_steps = runner.sync.begin_epoch(model)  # it may be this rank's own
+        num_steps = runner.sync.begin_epoch(model)  # may differ by rank
         if num_steps is not None:
-            self.set_steps(num_steps)
+            self.set_steps(num_steps)  # type: ignore[attr-defined]
         for step in steps:
             runner.sync.begin_steps(model)
             yield step
             runner.sync.end_steps()
 
     @contextlib.contextmanager
-    def catch_stop_iteration(self: Any) -> Iterator[None]:
-        """As Keras's, which is around all steps of an epoch; metrics are read after it."""
+    def catch_stop_iteration(self) -> Iterator[None]:
+        """Keras's context around all steps of an epoch; metrics are read after it."""
         with super().catch_stop_iteration():  # type: ignore[misc]
             yield
         model = self._fitted_model()
@@ -42,7 +44,7 @@ class BetweenSteps:
             runner_of(model.distribute_strategy).sync.end_epoch()
             getattr(model, "tfdist_end_epoch", lambda: None)()  # a pipeline's
 
-    def _fitted_model(self) -> Any:
+    def _fitted_model(self) -> keras.Model | None:
         """The model that is trained; None in `evaluate` and `predict`."""
         call = current_call()
         return call.model if call is not None and call.method == "fit" and call.epochs is self else None

@@ -1,21 +1,26 @@
 """Patches of operations whose output is as wide as the longest sample of a batch, such as the one behind `TextVectorization`."""
 
+from __future__ import annotations
+
 import functools
 import threading
 from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
-_thread = threading.local()  # a replica's thread lives for one step
+_thread = threading.local()  # whether the step has used ragged tensors; a replica's thread lives for one step
 
 
-def patch_batch_shapes() -> None:
-    """Makes them as wide as the longest sample of all replicas, in Keras's steps."""
+@patch("These ops pad to the longest sample of the shard, where one process pads to that of the global batch.")
+def patch_batch_shapes(patch: Patch) -> None:
+    """Pads to the longest sample of all replicas, inside Keras's steps."""
     to_tensor, to_sparse, sequence_mask = tf.RaggedTensor.to_tensor, tf.RaggedTensor.to_sparse, tf.sequence_mask
+    row_lengths = tf.RaggedTensor.row_lengths
 
     @functools.wraps(to_tensor)
     def to_global_tensor(
@@ -43,28 +48,23 @@ def patch_batch_shapes() -> None:
         shape = tf.concat([sparse.dense_shape[:1], _largest(sparse.dense_shape)[1:]], 0)
         return tf.SparseTensor(sparse.indices, sparse.values, shape)
 
-    row_lengths = tf.RaggedTensor.row_lengths
-
     @functools.wraps(row_lengths)
     def noting_row_lengths(self: tf.RaggedTensor, *args: object, **kwargs: object) -> tf.Tensor:
         _thread.has_ragged = True
         return row_lengths(self, *args, **kwargs)
 
-    tf.RaggedTensor.row_lengths = noting_row_lengths
-
     @functools.wraps(sequence_mask)
     def global_sequence_mask(lengths: tf.Tensor, maxlen: tf.Tensor | None = None, *args: object, **kwargs: object) -> tf.Tensor:
-        # The mask of a ragged tensor must be as wide as that becomes; any other fits what the step has cut for itself.
+        # The mask of a ragged tensor must match its padded width; any other mask matches a width that the step chose.
         is_of_ragged = getattr(_thread, "has_ragged", False) and maxlen is None and isinstance(lengths, tf.Tensor)
         if is_of_ragged and _is_in_step() and _can_communicate(lengths):
             maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
         return sequence_mask(lengths, maxlen, *args, **kwargs)
 
-    tf.RaggedTensor.to_tensor, tf.RaggedTensor.to_sparse, tf.sequence_mask = (
-        to_global_tensor,
-        to_global_sparse,
-        global_sequence_mask,
-    )
+    patch.set(tf.RaggedTensor, "to_tensor", to_global_tensor)
+    patch.set(tf.RaggedTensor, "to_sparse", to_global_sparse)
+    patch.set(tf.RaggedTensor, "row_lengths", noting_row_lengths)
+    patch.set(tf, "sequence_mask", global_sequence_mask)
 
 
 def _is_in_step() -> bool:

@@ -9,13 +9,15 @@ import sys
 import tensorflow as tf
 
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.corrector import using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector
 
 
-def patch_layer_statistics() -> None:
+@patch("The step analysis would otherwise synchronize batch normalization, and misread an activity penalty.")
+def patch_layer_statistics(patch: Patch) -> None:
     """Batch normalization stays per replica unless it is `synchronized`, as in every framework."""
     owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
     normalize = owner.call
@@ -31,12 +33,12 @@ def patch_layer_statistics() -> None:
         return outputs
 
     call.__signature__ = inspect.signature(normalize)  # type: ignore[attr-defined]  # Keras 2 does not follow `__wrapped__`
-    owner.call = call
+    patch.set(owner, "call", call)
     if KERAS_3:
-        _patch_activity_regularizers()
+        _patch_activity_regularizers(patch)
 
 
-def _patch_activity_regularizers() -> None:
+def _patch_activity_regularizers(patch: Patch) -> None:
     """Keras 3 divides their penalty by the batch size, which is an anonymous constant where shapes are static."""
     add_loss = keras.layers.Layer.add_loss
 
@@ -48,4 +50,4 @@ def _patch_activity_regularizers() -> None:
             label(loss, Dependence(Form.PARTIAL))
         add_loss(self, loss)
 
-    keras.layers.Layer.add_loss = add
+    patch.set(keras.layers.Layer, "add_loss", add)

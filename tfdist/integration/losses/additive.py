@@ -25,7 +25,7 @@ def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> 
 
     try:
         graph = for_any_batch_size(traced, samples).get_concrete_function().graph
-    except Exception:  # it is the user's code, and may need values, or a known batch size
+    except Exception:  # user code may need values, or a static batch size
         return False
     sources, doubts = Sources(), list[str]()
     analysis = Analysis(sources, doubts.append)

@@ -1,4 +1,4 @@
-"""Patches of tapes and optimizers, by which the gradient of any loss becomes that of one process."""
+"""Patches of tapes and optimizers that make the gradient of any loss equal that of one process."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
@@ -17,15 +18,16 @@ Differentiate = Callable[[object, object, object], object]
 """Takes targets, sources and output gradients, which may be nested."""
 
 
-def patch_gradients() -> None:
-    """Lets `GradientTape.gradient` and `tf.gradients` scale their targets; outside of Keras's steps they do as before."""
+@patch("A custom step calls tapes and optimizers itself, and neither has a hook for correcting its gradients.")
+def patch_gradients(patch: Patch) -> None:
+    """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""
     of_tape, of_graph = tf.GradientTape.gradient, tf.gradients
 
     @functools.wraps(of_tape)
     def gradient(
         self: tf.GradientTape, target: object, sources: object, output_gradients: object = None, *args: object, **kwargs: object
     ) -> object:
-        is_open = self._recording or self._tape is None  # of a tape that is used up, the original says so
+        is_open = self._recording or self._tape is None  # for an exhausted tape, the original raises
         recording = contextlib.nullcontext() if is_open else self
         return _differentiate(lambda *given: of_tape(self, *given, *args, **kwargs), target, sources, output_gradients, recording)
 
@@ -34,7 +36,8 @@ def patch_gradients() -> None:
         xs = list(xs) if isinstance(xs, list | tuple) else [xs]
         return _differentiate(lambda *given: of_graph(*given, *args, **kwargs), ys, xs, grad_ys, contextlib.nullcontext())
 
-    tf.GradientTape.gradient, tf.gradients = gradient, gradients
+    patch.set(tf.GradientTape, "gradient", gradient)
+    patch.set(tf, "gradients", gradients)
 
 
 def _differentiate(
@@ -62,18 +65,18 @@ def _differentiate(
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
-    """In a step that is not analyzed: what cancels the replica's share if a loss has a value for each sample, else 1."""
+    """In a step that is not analyzed, the factor that cancels the replica's share of a per-sample loss; otherwise 1."""
     if loss.shape.rank == 0:
         return tf.ones([])
     inverse = tf.math.divide_no_nan(1.0, tf.cast(step_context().batch_share(), tf.float32))
-    # A length that is not known before a batch comes is that of the batch.
+    # An unknown leading dimension is the batch size.
     if loss.shape[0] is None:
         return inverse
     return tf.where(tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0]), inverse, 1.0)
 
 
 def patch_optimizers() -> None:
-    """Lets all optimizer classes that exist by now correct the gradients that a step has changed; it may be called again."""
+    """Extends `patch_gradients` to the optimizer classes defined so far, which then correct gradients that a step has changed."""
     bases = [keras.optimizers.Optimizer] if KERAS_3 else [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
     name, wrap = ("apply", _correcting_apply) if KERAS_3 else ("apply_gradients", _correcting_apply_gradients)
     classes = set(bases) | (set() if KERAS_3 else {keras.mixed_precision.LossScaleOptimizer})
@@ -86,7 +89,7 @@ def patch_optimizers() -> None:
         if method is not None and (name in vars(cls) or cls in bases) and not hasattr(method, "tfdist_corrects"):
             wrapped = functools.wraps(method)(wrap(method))
             wrapped.tfdist_corrects = True  # type: ignore[attr-defined]
-            setattr(cls, name, wrapped)
+            patch_gradients.set(cls, name, wrapped)
 
 
 def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:

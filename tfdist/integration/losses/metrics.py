@@ -1,8 +1,8 @@
-"""Patches of metrics, by which their state over all replicas is that of one process.
+"""Patches that make the state of metrics over all replicas equal that of one process.
 
 ```
 the metric's state                                how it is updated
-sums over samples: Keras's, or proved of yours    each replica adds its own samples, and the copies are summed
+sums over samples: built in, or proved additive   each replica adds its own samples, and the copies are summed
 a Mean or Sum that is given a reduced value       each replica adds its weighted part of that value
 anything else: a maximum, a tf.Variable, NumPy    the global batch is gathered, and each process updates the metric once
 ```
@@ -21,6 +21,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.user_code import is_library_module, user_classes
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow import sizes
@@ -30,22 +31,23 @@ from tfdist.integration.losses.additive import is_additive
 from tfdist.step.replicas import as_one_process, compares_rows, corrector, current_step, in_replica, step_context
 
 Update = Callable[..., object]
-_thread = threading.local()
+_thread = threading.local()  # flags of a replica, which is a thread
 # The proof traces a metric's update once more, which each replica and each retraced step would repeat.
 _is_additive: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
 
 
-def patch_metrics() -> None:
+@patch("Metric state is summed over replicas, which is right only for sums over samples; Keras has no hook around updates.")
+def patch_metrics(patch: Patch) -> None:
     """Wraps `update_state` of all metric classes, also of those that are defined later."""
     base = keras.metrics.Metric
-    keras.metrics.Mean.update_state = _weighting_scalars(keras.metrics.Mean.update_state)
+    patch.set(keras.metrics.Mean, "update_state", _weighting_scalars(keras.metrics.Mean.update_state))
     inherited = vars(base).get("__init_subclass__")
 
     def patch_subclass(cls: type, /, **kwargs: object) -> None:
         (inherited.__get__(None, cls) if inherited else super(base, cls).__init_subclass__)(**kwargs)
         _patch_class(cls)
 
-    base.__init_subclass__ = classmethod(patch_subclass)
+    patch.set(base, "__init_subclass__", classmethod(patch_subclass))
     classes = [base]
     while classes := [each for cls in classes for each in type.__subclasses__(cls)]:
         for cls in classes:
@@ -57,7 +59,7 @@ def _patch_class(cls: type) -> None:
     is_container = cls.__module__.endswith("compile_utils") and is_library_module(cls.__module__)
     is_abstract = method is keras.metrics.Metric.update_state
     if not is_container and not is_abstract and not hasattr(method, "tfdist_distributes"):
-        cls.update_state = _distributing(method)  # type: ignore[attr-defined]
+        patch_metrics.set(cls, "update_state", _distributing(method))
 
 
 @contextlib.contextmanager
@@ -71,18 +73,18 @@ def _flag(name: str) -> Iterator[None]:
 
 
 def following_outputs(call: Update) -> Update:
-    """Marks the time in which the only means that are updated are those of the outputs' losses, in Keras 3."""
+    """Marks Keras 3's compiled loss, in which the only means that are updated are the per-output losses."""
     return _flag("follows_outputs")(call)
 
 
 def _weighting_scalars(original: Update) -> Update:
-    """`Mean.update_state`, which would count a scalar once for each replica: here by the replica's share."""
+    """Wraps `Mean.update_state` to weight a scalar by the replica's share, instead of counting it once per replica."""
 
     @functools.wraps(original)
     def update_state(self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None) -> object:
         if in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
             if getattr(_thread, "follows_outputs", False):
-                # Keras would count the samples only where it knows their number before a batch comes.
+                # Keras counts samples only if the batch size is static.
                 count = step_context().sample_count()
                 sample_weight = tf.where(count < 0, step_context().batch_share(), tf.cast(count, tf.float32))
             elif sample_weight is None:
@@ -151,7 +153,7 @@ def _is_builtin(metric: keras.metrics.Metric) -> bool:
 
 
 def _parts(current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None) -> tuple[object, object]:
-    """What one replica must give to a `Mean` or `Sum`."""
+    """The value and weight that one replica contributes to a `Mean` or `Sum`."""
     if isinstance(values, tf.RaggedTensor | tf.SparseTensor):
         return values, sample_weight
     tensor = tf.cast(unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64)
@@ -178,11 +180,11 @@ def _parts(current: Corrector, metric: keras.metrics.Metric, values: object, sam
 
 
 class _Arguments:
-    """What `update_state` was given, flattened, with the values of one process.
+    """The flattened arguments of `update_state`, with the values of one process.
 
     Attributes:
         values: The arguments, followed by the Keras masks of those that have one.
-        samples: The places of those that have a batch axis.
+        samples: The indices of those that have a batch axis.
         is_changed: Whether some were rebuilt.
     """
 
@@ -190,32 +192,32 @@ class _Arguments:
         self._structure, self.is_changed = (args, kwargs), False
         flat = tf.nest.flatten(self._structure)
         self.values = [tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each for each in flat]
-        masks = {place: getattr(each, "_keras_mask", None) for place, each in enumerate(self.values)}
-        self._masked = [place for place, mask in masks.items() if mask is not None]
-        self.values += [masks[place] for place in self._masked]
+        masks = {index: getattr(each, "_keras_mask", None) for index, each in enumerate(self.values)}
+        self._masked = [index for index, mask in masks.items() if mask is not None]
+        self.values += [masks[index] for index in self._masked]
         self.samples = []
-        for place, given in enumerate(self.values):
+        for index, given in enumerate(self.values):
             has_samples = isinstance(given, tf.Tensor | tf.RaggedTensor | tf.SparseTensor) and given.shape.rank != 0
             if current is not None and isinstance(given, tf.Tensor):
                 value = current.exact(given)
-                self.values[place], is_changed = value.tensor, value.tensor is not given
+                self.values[index], is_changed = value.tensor, value.tensor is not given
                 may_be_local = current.replica.has_static_sizes and not is_changed
                 has_samples &= value.dependence.form is not Form.SHARED or may_be_local
                 self.is_changed |= is_changed
             if has_samples:
-                self.samples.append(place)
+                self.samples.append(index)
 
-    def tensors(self, places: list[int]) -> list[tf.Tensor]:
-        return [self.values[place] for place in places]
+    def tensors(self, indices: list[int]) -> list[tf.Tensor]:
+        return [self.values[index] for index in indices]
 
-    def call(self, update: Update, tensors: list[tf.Tensor], places: list[int] | None = None) -> object:
-        """Calls `update` with other tensors at some places, by default at those of the samples."""
+    def call(self, update: Update, tensors: list[tf.Tensor], indices: list[int] | None = None) -> object:
+        """Calls `update` with other tensors at some indices, by default at those of the samples."""
         values = list(self.values)
-        for place, tensor in zip(self.samples if places is None else places, tensors, strict=True):
-            values[place] = tensor
+        for index, tensor in zip(self.samples if indices is None else indices, tensors, strict=True):
+            values[index] = tensor
         count = len(values) - len(self._masked)
-        for place, mask in zip(self._masked, values[count:], strict=True):
-            values[place]._keras_mask = mask
+        for index, mask in zip(self._masked, values[count:], strict=True):
+            values[index]._keras_mask = mask
         args, kwargs = tf.nest.pack_sequence_as(self._structure, values[:count])
         return update(*args, **kwargs)
 
@@ -232,14 +234,14 @@ def _adds_sums(metric: keras.metrics.Metric, update: Update, given: _Arguments) 
 
 def _update_once(update: Update, given: _Arguments) -> None:
     """Updates a metric outside of the replicas, where its variables behave as those of one process."""
-    places = [place for place, each in enumerate(given.values) if isinstance(each, tf.Tensor) or place in given.samples]
+    indices = [index for index, each in enumerate(given.values) if isinstance(each, tf.Tensor) or index in given.samples]
 
     def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> None:
-        pairs = zip(places, map(strategy.experimental_local_results, values), strict=True)
-        whole = [
-            strategy.extended.group.all_gather_samples(copies) if place in given.samples else copies[0] for place, copies in pairs
+        pairs = zip(indices, map(strategy.experimental_local_results, values), strict=True)
+        gathered = [
+            strategy.extended.group.all_gather_samples(copies) if index in given.samples else copies[0] for index, copies in pairs
         ]
         with as_one_process():
-            given.call(update, whole, places)
+            given.call(update, gathered, indices)
 
-    tf.distribute.get_replica_context().merge_call(merged, args=tuple(given.tensors(places)))
+    tf.distribute.get_replica_context().merge_call(merged, args=tuple(given.tensors(indices)))

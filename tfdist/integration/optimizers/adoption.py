@@ -1,34 +1,37 @@
-"""What an optimizer of the user's needs, to be used under a strategy."""
+"""Adapts a user's optimizer to the strategy."""
+
+from __future__ import annotations
 
 import functools
 import operator
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import UnsupportedError
 
 
-def adopt(optimizer: Any, strategy: Any) -> None:
-    """Lets an optimizer, and those inside it, be used under a strategy in whose scope they were not made.
+def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
+    """Moves an optimizer, and those inside it, to a strategy in whose scope they were not created.
 
-    Keras remembers where an optimizer was made, and TensorFlow refuses it elsewhere (Keras 2 only if it keeps an average of the
-    weights); a user who gives one to `compile` in the scope means it for the strategy.
+    TensorFlow refuses such an optimizer (Keras 2 only with `use_ema`), but passing it to `compile` in the scope shows the intent.
     """
     for each in nested(optimizer):
         if getattr(each, "_distribution_strategy", strategy) is not strategy:
             _move(each, strategy)
 
 
-def _move(optimizer: Any, strategy: Any) -> None:
+def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
     if optimizer.built if KERAS_3 else getattr(optimizer, "_built", False):
-        raise ValueError(
-            "An optimizer that has trained outside of the strategy's scope keeps its slots there. Make a new one for this "
-            f"strategy. Received: {type(optimizer).__name__}, built elsewhere."
+        raise UnsupportedError(
+            "An optimizer that was built outside of the strategy's scope has its state there. Create a new one for this strategy.",
+            optimizer=type(optimizer).__name__,
         )
     if KERAS_3:
         with strategy.scope():
@@ -37,49 +40,42 @@ def _move(optimizer: Any, strategy: Any) -> None:
     optimizer._distribution_strategy = strategy
 
 
-def is_horovod_optimizer(optimizer: Any) -> bool:
-    """Whether Horovod's `DistributedOptimizer` made this optimizer, or one inside it."""
+def is_horovod_optimizer(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Whether this optimizer, or one inside it, is Horovod's `DistributedOptimizer`."""
     return any(hasattr(o, "_allreduce_grads") or type(o).__module__.startswith("horovod") for o in nested(optimizer))
 
 
-def make_replica_safe(optimizer: Any) -> None:
-    """Lets the replicas of one process use tensorflow-addons' MultiOptimizer.
-
-    It keeps the gradients of a step in its own attributes, where replicas, which run as threads in turn, overwrite each other's.
-    """
+def make_replica_safe(optimizer: keras.optimizers.Optimizer) -> None:
+    """Makes tensorflow-addons' MultiOptimizer thread-safe: replicas would overwrite the gradients in its attributes."""
     if type(optimizer).__name__ == "MultiOptimizer" and hasattr(optimizer, "optimizer_specs"):
         specs = optimizer.optimizer_specs
         optimizer.optimizer_specs = [spec if isinstance(spec, _ReplicaSpec) else _ReplicaSpec(spec) for spec in specs]
 
 
-class _ReplicaSpec(dict[str, Any]):
-    """A dictionary whose entry "gv" is each thread's own."""
+class _ReplicaSpec(dict[str, object]):
+    """A dictionary whose entry "gv" is thread-local."""
 
-    def __init__(self, spec: Mapping[str, Any]) -> None:
+    def __init__(self, spec: Mapping[str, object]) -> None:
         super().__init__(spec)
         self._own = threading.local()
 
-    def __setitem__(self, key: str, value: Any) -> None:
+    def __setitem__(self, key: str, value: object) -> None:
         if key == "gv":
             self._own.gv = value
         else:
             super().__setitem__(key, value)
 
-    def __getitem__(self, key: str) -> Any:
+    def __getitem__(self, key: str) -> object:
         return self._own.gv if key == "gv" else super().__getitem__(key)
 
 
-def patch_nadam() -> None:
-    """Lets all copies of a variable take the same step of Keras 2's Nadam.
-
-    While a step is traced, it counts in a Python number how often it has multiplied its schedule, which is in a variable. Each
-    device's copy of a weight met another number, and another device's variable: the copies came apart, in silence, under every
-    strategy.
-    """
+@patch("Keras 2's Nadam counts its schedule in a Python number, so the copies of a weight diverge under any strategy.")
+def patch_nadam(patch: Patch) -> None:
+    """Gives each device's copy of a weight the same counter, and its own device's copy of the schedule."""
     update = keras.optimizers.Nadam.update_step
 
     @functools.wraps(update)
-    def update_step(self: Any, gradient: Any, variable: Any) -> None:
+    def update_step(self: keras.optimizers.Optimizer, gradient: Gradient, variable: tf.Variable) -> None:
         product, attributes = self._u_product, vars(self)
         devices = [each.device for each in getattr(product, "values", ())]
         if not devices:
@@ -89,33 +85,27 @@ def patch_nadam() -> None:
         if copy == 0:
             self.tfdist_counter = self._u_product_counter
         self._u_product_counter = self.tfdist_counter
-        # Past Keras's own way to set an attribute, which would also put it into checkpoints.
+        # Bypasses Keras's attribute tracking, which would add it to checkpoints.
         attributes["_u_product"] = product.values[copy]
         try:
             update(self, gradient, variable)
         finally:
             attributes["_u_product"] = product
 
-    keras.optimizers.Nadam.update_step = update_step
+    patch.set(keras.optimizers.Nadam, "update_step", update_step)
 
 
-@functools.cache
-def keep_old_values() -> None:
-    """Lets somebody hold the values that Keras 3's optimizers change, without a copy; more calls do nothing.
-
-    ```
-    variable.assign_add(value)               TensorFlow first copies what somebody holds
-    variable.assign(variable + value)        the sum is put where `value` was
-    ```
-    """
+@patch("`assign_add` copies a buffer that a rollback snapshot still holds; `assign(variable + value)` reuses that of `value`.")
+def keep_old_values(patch: Patch) -> None:
+    """Makes Keras 3's optimizers update out of place, so that a snapshot can hold the old values without a copy."""
     optimizer = keras.optimizers.Optimizer
-    optimizer.assign_add = _assigning(optimizer.assign_add, operator.add)
-    optimizer.assign_sub = _assigning(optimizer.assign_sub, operator.sub)
+    patch.set(optimizer, "assign_add", _assigning(optimizer.assign_add, operator.add))
+    patch.set(optimizer, "assign_sub", _assigning(optimizer.assign_sub, operator.sub))
 
 
-def _assigning(original: Any, combine: Callable[[Any, Any], Any]) -> Any:
+def _assigning(original: Callable[..., None], combine: Callable[..., tf.Tensor]) -> Callable[..., None]:
     @functools.wraps(original)
-    def change(self: Any, variable: Any, value: Any) -> None:
+    def change(self: keras.optimizers.Optimizer, variable: tf.Variable, value: Gradient) -> None:
         if isinstance(value, tf.IndexedSlices):
             original(self, variable, value)
         else:

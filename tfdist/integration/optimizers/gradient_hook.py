@@ -1,14 +1,18 @@
-"""Something done to the sums of gradients, just before an optimizer's step."""
+"""A hook that adds noise to reduced gradients, just before an optimizer's update."""
 
-from collections.abc import Callable
-from typing import Any
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import is_given_reduced
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.variables import unwrap
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import UnsupportedError
+from tfdist.step.components import Pairs
 from tfdist.step.replicas import current_step, in_replica, step_context
 
 
@@ -16,36 +20,38 @@ def _step_method() -> str:
     return "_backend_update_step" if KERAS_3 else "_internal_apply_gradients"
 
 
-def hook_gradients(optimizer: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None:
-    """Lets an optimizer add something to each sum of gradients, after clipping; called before its step is traced.
+def hook_gradients(
+    optimizer: keras.optimizers.Optimizer, noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor], owner: object
+) -> None:
+    """Adds noise to each reduced gradient, after clipping; call it before the step is traced.
 
-    What `noise` returns, given the variable's place, the gradient, and the steps before this one, must be the same on all replicas.
-    `owner` is what `owner_of_hook` returns.
+    `noise(index, gradient, iterations)` must return the same on all replicas. `owner` is what `owner_of_hook` returns.
     """
     for inner in leaves(optimizer):
         if not hasattr(inner, _step_method()):
-            name = type(inner).__name__
-            raise ValueError(f"A legacy optimizer cannot be given noise; use one of keras.optimizers. Received: {name}.")
+            raise UnsupportedError(
+                "A legacy optimizer cannot be given noise; use one of keras.optimizers.", optimizer=type(inner).__name__
+            )
         _hook(inner, noise, owner)
 
 
-def _hook(inner: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None:
+def _hook(inner: keras.optimizers.Optimizer, noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor], owner: object) -> None:
     original = getattr(inner, _step_method())
 
-    def add(gradients: Any) -> list[Any]:
-        # Keras 3 and optimizers that sum themselves have not summed yet: each replica must add a part.
-        is_summed = is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
-        share = 1.0 if is_summed else _share()
+    def add(gradients: Sequence[Gradient]) -> list[tf.Tensor]:
+        # Keras 3, and optimizers that reduce by themselves, have not reduced yet: each replica adds its share.
+        is_reduced = is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
+        share = 1.0 if is_reduced else _share()
         step, dense = unwrap(inner.iterations), [tf.convert_to_tensor(each) for each in gradients]
         return [each + noise(index, each, step) * tf.cast(share, each.dtype) for index, each in enumerate(dense)]
 
     if KERAS_3:
 
-        def step(grads: Any, trainable_variables: Any, learning_rate: Any) -> Any:
+        def step(grads: Sequence[Gradient], trainable_variables: list[keras.Variable], learning_rate: tf.Tensor) -> object:
             return original(add(grads), trainable_variables, learning_rate)
     else:
 
-        def step(grads_and_vars: Any) -> Any:  # type: ignore[misc]
+        def step(grads_and_vars: Pairs) -> object:  # type: ignore[misc]
             gradients, variables = zip(*grads_and_vars, strict=True)
             return original(list(zip(add(gradients), variables, strict=True)))
 
@@ -53,25 +59,26 @@ def _hook(inner: Any, noise: Callable[[int, Any, Any], Any], owner: Any) -> None
     object.__setattr__(inner, _step_method(), step)
 
 
-def _share() -> Any:
-    """What each replica must multiply by what is the same on all, so that their sum, or average, is that."""
+def _share() -> tf.Tensor | float:
+    """The factor by which a value that is equal on all replicas survives their reduction unchanged."""
     if not in_replica():
         return 1.0 / tf.distribute.get_strategy().num_replicas_in_sync
-    is_weighted = step_context().averages and not current_step().is_accumulated  # what was added up over steps has its weights
+    is_weighted = step_context().averages and not current_step().is_accumulated  # accumulated gradients are already weighted
     return 1.0 if is_weighted else step_context().batch_share()
 
 
-def unhook_gradients(optimizer: Any) -> None:
+def unhook_gradients(optimizer: keras.optimizers.Optimizer) -> None:
+    """Removes the hook."""
     for inner in leaves(optimizer):
         vars(inner).pop(_step_method(), None)
 
 
-def owner_of_hook(optimizer: Any) -> Any:
-    """For whom `hook_gradients` was called, and not taken back; None if it was not."""
+def owner_of_hook(optimizer: keras.optimizers.Optimizer) -> object:
+    """The owner of an optimizer's hook; None if it has none."""
     hooks = (vars(inner).get(_step_method()) for inner in leaves(optimizer))
     return next((hook.owner for hook in hooks if hasattr(hook, "owner")), None)
 
 
-def trace_again(model: Any) -> None:
-    """Lets the `fit` that is running trace its step anew."""
+def trace_again(model: keras.Model) -> None:
+    """Makes the running `fit` retrace its step."""
     model.make_train_function(force=True)

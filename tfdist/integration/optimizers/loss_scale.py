@@ -1,6 +1,8 @@
-"""Loss scaling, as both Keras versions call it."""
+"""The base class of loss scaling, for both Keras versions."""
 
-from collections.abc import Iterable
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -9,6 +11,9 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import unwrap
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import UnsupportedError, UnsupportedStepError
+from tfdist.step.components import Pairs
 
 KerasLossScaleOptimizer: Any
 if KERAS_3:
@@ -18,36 +23,35 @@ else:
 
 
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
-    """Keras's optimizer of that name, with its variables.
+    """Keras's `LossScaleOptimizer` with its variables, so that `compile` adds no second one and saved files stay compatible.
 
-    A subclass has `scaled_step(gradients, variables, summed=...)`, which takes a step, or none, in each replica. Given is what the
-    replica computed, or if `summed` the sums over replicas; `unscale` makes them those of the loss.
-
-    It is Keras's own class to `compile`, which wraps no optimizer in a second one, and to files.
+    A subclass defines `scaled_step(gradients, variables, summed=...)`, which takes or skips a step in each replica. It receives the
+    replica's scaled gradients, or if `summed` the reduced ones.
     """
 
     if KERAS_3:
 
-        def scale_loss(self, loss: Any) -> Any:
+        def scale_loss(self, loss: tf.Tensor) -> tf.Tensor:
             if not self.built and not tf.executing_eagerly() and current_call() is None:
-                raise ValueError(
-                    "A step that is traced before the optimizer has its variables would keep the first loss scale for ever: call "
-                    "the model on a batch, then strategy.broadcast(model, optimizer), before the first step. Received: "
-                    f"{type(self).__name__}, not built."
+                raise UnsupportedStepError(
+                    "A step that is traced before the optimizer is built would keep the first loss scale for ever. Call the model "
+                    "on a batch, then strategy.broadcast(model, optimizer), before the first step.",
+                    optimizer=type(self).__name__,
+                    built=False,
                 )
             return super().scale_loss(loss)
 
     @property
-    def scale_variable(self) -> Any:
+    def scale_variable(self) -> tf.Variable:
         return _variable_of(self)
 
     @property
-    def good_steps(self) -> Any:
-        """The variable that counts the steps since the scale was changed."""
+    def good_steps(self) -> tf.Variable:
+        """The variable that counts the steps since the scale last changed."""
         return unwrap(self.step_counter) if KERAS_3 else self._loss_scale._counter
 
-    def unscale(self, gradient: Any) -> Any:
-        """A gradient of the loss. Keras 2 has divided already."""
+    def unscale(self, gradient: Gradient) -> Gradient:
+        """Divides a gradient by the loss scale, which Keras 2 has already done."""
         if not KERAS_3:
             return gradient
         scale = self.scale_variable.read_value()
@@ -56,56 +60,56 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
             return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
         return gradient / tf.cast(scale, gradient.dtype)
 
-    def _tf_apply(self, grads: Any, trainable_variables: Any = None) -> None:
+    def _tf_apply(self, grads: Sequence[Gradient], trainable_variables: Sequence[tf.Variable] | None = None) -> None:
         variables = self._trainable_variables if trainable_variables is None else trainable_variables
         self._step(grads, variables, summed=False)
 
     if not KERAS_3:
 
-        def apply_gradients(self, grads_and_vars: Any, skip_gradients_aggregation: bool = False, **kwargs: Any) -> None:
+        def apply_gradients(self, grads_and_vars: Pairs, skip_gradients_aggregation: bool = False, **kwargs: object) -> None:
             gradients, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
             summed = skip_gradients_aggregation or not kwargs.get("experimental_aggregate_gradients", True)
             self._step(gradients, variables, summed=summed)
 
-    def apply_reduced(self, sums: Any, variables: Any) -> None:
-        """Takes a step, given the sums over all replicas of the scaled loss's gradients."""
+    def apply_reduced(self, sums: Sequence[Gradient], variables: Sequence[tf.Variable]) -> None:
+        """Takes a step with the reduced gradients of the scaled loss."""
         self._step(sums, variables, summed=True)
 
-    def _step(self, gradients: Any, variables: Any, *, summed: bool) -> None:
+    def _step(self, gradients: Sequence[Gradient], variables: Sequence[tf.Variable], *, summed: bool) -> None:
         pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
         self.scaled_step([g for g, _ in pairs], [v for _, v in pairs], summed=summed)
 
 
-def scale_around(optimizer: Any, others: Iterable[Any]) -> Any:
-    """The variable of the loss scale by which one of `others`, around this optimizer, divides the gradients; None if none does."""
+def scale_around(optimizer: keras.optimizers.Optimizer, others: Iterable[keras.optimizers.Optimizer]) -> tf.Variable | None:
+    """The loss scale variable of the optimizer among `others` that wraps this one; None if there is none."""
     scaling = (each for each in others if isinstance(each, KerasLossScaleOptimizer))
     around = next((each for each in scaling if any(one is optimizer for one in nested(each))), None)
     return None if around is None else _variable_of(around)
 
 
-def scale_of(optimizer: Any) -> Any:
-    """The variable of the loss scale of an optimizer, or of one inside of it; None if the loss is not scaled."""
+def scale_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
+    """The loss scale variable of an optimizer, or of one inside it; None if the loss is not scaled."""
     found = next((each for each in nested(optimizer) if isinstance(each, KerasLossScaleOptimizer)), None)
     return None if found is None else _variable_of(found)
 
 
-def _variable_of(optimizer: Any) -> Any:
+def _variable_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
     return unwrap(optimizer.dynamic_scale) if KERAS_3 else optimizer._loss_scale._current_loss_scale
 
 
-def is_keras_loss_scale(optimizer: Any) -> bool:
-    """Whether an optimizer is Keras's own for loss scaling, whose variables are those of `BaseLossScaleOptimizer`."""
+def is_keras_loss_scale(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Whether an optimizer is Keras's own `LossScaleOptimizer`, and not a subclass."""
     return type(optimizer) is KerasLossScaleOptimizer
 
 
-def check_decision(optimizer: Any) -> None:
-    """Refuses an optimizer that calls replicas from within a step if it decides by one replica."""
+def check_decision(optimizer: keras.optimizers.Optimizer) -> None:
+    """Refuses an optimizer that decides by the first replica alone whether to skip a step."""
     if is_keras_loss_scale(optimizer) and KERAS_3:
         inner = type(optimizer.inner_optimizer).__name__
-        raise ValueError(
-            "Keras's LossScaleOptimizer asks the first replica only whether gradients are finite, so that an infinity on another "
-            f"one reaches the weights. Use tfdist.mixed_precision.LossScaleOptimizer({inner}(...)). Received: keras.optimizers."
-            "LossScaleOptimizer."
+        raise UnsupportedError(
+            "keras.optimizers.LossScaleOptimizer checks the gradients of the first replica only, so an infinity on another one "
+            f"would reach the weights. Use tfdist.mixed_precision.LossScaleOptimizer({inner}(...)).",
+            optimizer=type(optimizer).__name__,
         )

@@ -13,7 +13,7 @@ from tfdist.step.runner import runner_of
 
 
 def all_reduce_gradients(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> list[Gradient]:
-    """The sums over all replicas; called in each replica. By the variables, a strategy knows that these are gradients."""
+    """All-reduces gradients; called in each replica. The variables tell a strategy that these are gradients."""
     return list(tf.distribute.get_replica_context().merge_call(_all_reduce, args=(_pairs(gradients, variables),)))
 
 

@@ -1,9 +1,9 @@
-"""Optimizers around optimizers."""
+"""The base class of optimizers that wrap another one."""
 
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,45 +13,42 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.added_slots import with_added_slots
 from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
 from tfdist._compat.optimizers.slots import Slots
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
+from tfdist.step.components import Pairs
 
 
 def _of_inner(name: str) -> property:
-    """An attribute of the other optimizer."""
+    """A property that forwards to the inner optimizer."""
     return property(
         lambda self: getattr(self.inner_optimizer, name), lambda self, value: setattr(self.inner_optimizer, name, value)
     )
 
 
 class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
-    """An optimizer that does something to the gradients, and leaves the variables to another one.
-
-    ```
-    apply_local(gradients, variables)     called in each replica, with what it computed itself
-    apply_reduced(sums, variables)           the same, with the sums over all replicas
-    ```
-    """
+    """An optimizer that transforms gradients, and leaves the update to an inner optimizer."""
 
     wants_local = False
 
-    def __init__(self, optimizer: Any, name: str) -> None:
+    def __init__(self, optimizer: keras.optimizers.Optimizer, name: str) -> None:
         super().__init__(**({"learning_rate": 0.0, "name": name} if KERAS_3 else {"name": name, "jit_compile": False}))
         self.inner_optimizer = optimizer
 
     def apply_local(self, gradients: Gradients, variables: Variables) -> None:
-        """Takes a step, given what one replica computed."""
+        """Takes a step with one replica's gradients; called in each replica."""
         self.apply_reduced(all_reduce_gradients(gradients, variables), variables)
 
     @abc.abstractmethod
     def apply_reduced(self, sums: Gradients, variables: Variables) -> None:
-        """Takes a step, given the sums over all replicas."""
+        """Takes a step with the reduced gradients; called in each replica."""
 
     def create_variables(self, variables: Variables) -> None:
-        """Makes what this optimizer keeps; called once."""
+        """Creates this optimizer's own state; called once."""
 
     # What Keras calls --------------------------------------------------------------------------------------------------------
 
-    def build(self, variables: Any) -> None:
+    def build(self, variables: Sequence[tf.Variable]) -> None:
         if not getattr(self, "_wrapper_is_built", False):
             self._wrapper_is_built = True
             if KERAS_3:
@@ -62,7 +59,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
         build(self.inner_optimizer, list(variables))
 
     @tf.autograph.experimental.do_not_convert
-    def apply(self, grads: Any, trainable_variables: Any = None) -> None:
+    def apply(self, grads: Gradients, trainable_variables: Variables | None = None) -> None:
         variables = list(self._trainable_variables if trainable_variables is None else trainable_variables)
         if not self.built:
             self.build(variables)
@@ -71,7 +68,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         @tf.autograph.experimental.do_not_convert
-        def apply_gradients(self, grads_and_vars: Any, name: Any = None, **kwargs: Any) -> Any:
+        def apply_gradients(self, grads_and_vars: Pairs, name: str | None = None, **kwargs: object) -> tf.Variable:
             grads, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
@@ -79,20 +76,20 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
             (self.apply_reduced if skip else self.apply_local)(*_with_gradients(grads, list(variables)))
             return self.iterations
 
-    if KERAS_3:
+    else:
 
-        def scale_loss(self, loss: Any) -> Any:
+        def scale_loss(self, loss: tf.Tensor) -> tf.Tensor:
             return self.inner_optimizer.scale_loss(loss)
 
-    def exclude_from_weight_decay(self, *args: Any, **kwargs: Any) -> None:
+    def exclude_from_weight_decay(self, *args: object, **kwargs: object) -> None:
         self.inner_optimizer.exclude_from_weight_decay(*args, **kwargs)
 
-    def finalize_variable_values(self, var_list: Any) -> None:
+    def finalize_variable_values(self, var_list: Variables) -> None:
         if hasattr(self.inner_optimizer, "finalize_variable_values"):
             self.inner_optimizer.finalize_variable_values(var_list)
 
     @property
-    def variables(self) -> Any:
+    def variables(self) -> list[tf.Variable]:
         inner = self.inner_optimizer.variables
         found = [*self._variables, *(inner() if callable(inner) else inner)]
         return found if KERAS_3 else _CallableList(found)
@@ -103,21 +100,21 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
         super().load_own_variables(with_added_slots(self, store))
 
-    def get_config(self) -> dict[str, Any]:
+    def get_config(self) -> dict[str, object]:
         return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}
 
     @classmethod
-    def from_config(cls, config: dict[str, Any], custom_objects: Any = None) -> Any:
+    def from_config(cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None) -> Wrapper:
         return cls(deserialize(config["optimizer"], custom_objects), **{k: v for k, v in config.items() if k != "optimizer"})
 
 
-class _CallableList(list[Any]):
+class _CallableList(list[tf.Variable]):
     def __call__(self) -> _CallableList:
         return self
 
 
-def _with_gradients(gradients: Any, variables: Variables) -> tuple[Gradients, Variables]:
+def _with_gradients(gradients: Iterable[Gradient | None], variables: Variables) -> tuple[Gradients, Variables]:
     pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
     if not pairs:
-        raise ValueError(f"No gradients were given for any variable. Received: {[v.name for v in variables]}.")
+        raise InvalidArgumentError("No gradients were given for any variable.", variables=[v.name for v in variables])
     return [g for g, _ in pairs], [v for _, v in pairs]
