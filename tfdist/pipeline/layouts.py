@@ -1,4 +1,4 @@
-"""The cost model of pipelines: the layouts to divide ranks into pipelines, and their predicted step times."""
+"""The cost model of pipelines: the ways to divide ranks into pipelines, and their predicted step times."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def predict_layouts(
     *,
     share_cores: bool = True,
 ) -> list[Layout]:
-    """All layouts to divide the ranks into pipelines, and the number of micro-batches that is the fastest for each.
+    """All ways to divide the ranks into pipelines, and the number of micro-batches that is the fastest for each.
 
     It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for `passes_s`.
     """

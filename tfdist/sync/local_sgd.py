@@ -38,7 +38,7 @@ class LocalSGD(Sync):
     Args:
         every_steps: H, 1 or more.
         start_step: The first local step. Defaults to 0.
-        outer_optimizer: keras.optimizers.Optimizer | None Keras optimizer, not yet used. Defaults to `None`: the plain mean.
+        outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the plain mean.
         scope: What trains locally: "ranks", or "hosts", whose ranks all-reduce in every step. Defaults to "ranks".
         fragments: P, from 1 to H. Defaults to 1: all weights at once.
 

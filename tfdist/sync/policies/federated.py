@@ -14,8 +14,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import first_copy, more_optimizers
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import empty_like
-from tfdist.data.datasets.chain import any_rows
+from tfdist.data.batches import any_rows, empty_like
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.per_rank import warn_of_same_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
