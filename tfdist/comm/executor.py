@@ -1,10 +1,10 @@
-"""Runs what was planned, in TensorFlow, on an engine."""
+"""The executor: runs collectives on a backend, in buckets and in the same order on all ranks."""
 
 import collections
 import contextlib
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -17,40 +17,36 @@ from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.comm.step_clock import StepClock
+from tfdist.comm.tensors import Copies
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients
 from tfdist.plans.owner_buckets import plan_owner_buckets
 
-# A shorter message costs its latency, not its bytes.
+_Result = TypeVar("_Result")
+# A smaller message is bound by latency, not by bandwidth.
 _WORTH_COMPRESSING_BYTES = 16 * 2**10
-_SHORT_BYTES = 32 * 2**10
-_PARTS_OF_GRAPHS = ("CondBranchFuncGraph", "WhileBodyFuncGraph", "WhileCondFuncGraph")
+_SMALL_BYTES = 32 * 2**10
+_CONTROL_FLOW_GRAPHS = ("CondBranchFuncGraph", "WhileBodyFuncGraph", "WhileCondFuncGraph")
 
 
 class Executor:
-    """Sends tensors between ranks, in a `tf.function` or eagerly, one agreed order for all ranks.
+    """Runs collectives, in a `tf.function` or eagerly, in one order on all ranks.
 
     ```
-    token -> meeting -> token ... -> bucket 0 -> token -> bucket 1 -> token     an engine that needs an order
-    token -> meeting -> token ... -> bucket 0, bucket 1                         one that goes by names
+    token -> barrier -> token ... -> bucket 0 -> token -> bucket 1 -> token     a backend that needs an order
+    token -> barrier -> token ... -> bucket 0, bucket 1                         one that matches by name
     ```
 
-    Nothing is sent in a graph before the ranks have met there, so that a rank that does something else, or has left, is found out
-    before the others wait for it. Each `->` through the token, a variable, makes TensorFlow keep the order in which operations were
-    written, also between functions, loops and conditions, which it would else run side by side.
+    A graph sends nothing before its barrier, so a rank that does something else, or has left, is detected before the others wait
+    for it. Each `->` through the token, a variable, makes TensorFlow keep the program order, also between functions, loops and
+    conditions, which it would otherwise run concurrently.
 
-    Args:
-        backend: Sends tensors.
-        coordinator: Where the ranks meet.
-        fusion_bytes: The threshold of a bucket; see `plan_gradients`.
-        exact_reducer: Sums a bucket.
-        compressed_reducer: Sums a bucket of gradients; the same as `exact_reducer` for no compression.
-        owner_reducer: Sums what one rank needs. Defaults to `None`: nothing is dealt out over ranks.
-        small_reducer: Sums a few kilobytes. Defaults to `exact_reducer`.
+    `fusion_bytes` limits a bucket; see `plan_gradients`. `compressed_reducer` is for gradients, and is `exact_reducer` without
+    compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
 
     Attributes:
-        clock: Measures what is traced while it is set; None for nothing.
-        mismatch: What has ended this rank's training, of which TensorFlow passes on the text only; None for nothing.
+        clock: Times what is traced while it is set.
+        mismatch: The error that a barrier has raised, of which TensorFlow passes on only the text.
     """
 
     def __init__(
@@ -66,87 +62,68 @@ class Executor:
         self._backend, self._coordinator, self._fusion_bytes = backend, coordinator, fusion_bytes
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
-        self._exact_reducer, self._compressed_reducer, self._small_reducer = (
-            exact_reducer,
-            compressed_reducer,
-            small_reducer or exact_reducer,
-        )
-        self._owner_reducer: Any = owner_reducer
+        self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
+        self._small_reducer = small_reducer or exact_reducer
+        self._owner_reducer: Any = owner_reducer  # None unless the optimizer is sharded
+        self.compresses, self.is_low_rank = compressed_reducer is not exact_reducer, compressed_reducer.is_low_rank
         if not backend.is_alone:
             with tf.device("CPU:0"):
                 self._token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tfdist_token")
 
-    def barrier(self, purpose: Callable[[], str], value: Any, read: Any = 0, *, greatest: bool = False) -> Any:
-        """Lets the ranks meet before anything else that this graph sends.
+    def barrier(
+        self, purpose: Callable[[], str], value: int | tf.Tensor, fingerprint: int | tf.Tensor = 0, *, maximum: bool = False
+    ) -> tf.Tensor:
+        """Runs `Coordinator.barrier` before all else that this graph sends; returns the sum, or the maximum, as int64.
 
-        Args:
-            purpose: Says what is about to be done; called when it is about to be done.
-            value: An integer scalar; all ranks get the sum, int64.
-            read: The mark of what was read for it, an integer scalar; see `Coordinator.barrier`.
-            greatest: Whether the greatest value is wanted, and not the sum.
+        `purpose` is called each time the barrier runs, not when it is traced.
         """
         if self._backend.is_alone:
             return tf.cast(value, tf.int64)
 
-        def exchange(number: np.ndarray, mark: np.ndarray) -> np.ndarray:
+        def exchange(number: np.ndarray, checksum: np.ndarray) -> np.ndarray:
             with contextlib.nullcontext() if self.clock is None else self.clock.waiting():
                 try:
-                    if greatest:
+                    if maximum:
                         return np.array(max(self._coordinator.gather(purpose(), int(number))), np.int64)
-                    return np.array(self._coordinator.barrier(purpose(), int(number), int(mark)), np.int64)
+                    return np.array(self._coordinator.barrier(purpose(), int(number), int(checksum)), np.int64)
                 except RankMismatchError as error:
                     self.mismatch = error
                     raise
 
         if tf.executing_eagerly():
-            return tf.constant(exchange(np.asarray(value), np.asarray(read)))
-        numbers = [tf.cast(value, tf.int64), tf.cast(read, tf.int64)]
+            return tf.constant(exchange(np.asarray(value), np.asarray(fingerprint)))
+        numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
         total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
         total.set_shape([])
         graph_notes()["barrier"] = total
         return total
 
-    @property
-    def sends_little(self) -> bool:
-        """Whether what comes out of a compressed sum is of several steps, and not of this one."""
-        return bool(self._compressed_reducer.sends_little)
-
-    @property
-    def compresses(self) -> bool:
-        """Whether gradients may be compressed."""
-        return self._compressed_reducer is not self._exact_reducer
-
-    def is_one_message(self, values: list[list[Any]]) -> bool:
-        """Whether gradients are sent together, and not compressed."""
+    def fits_one_message(self, values: list[Copies]) -> bool:
+        """Whether gradients are all-reduced in one uncompressed message."""
         is_plain = not self.compresses and not any(isinstance(first, tf.IndexedSlices) for first, *_ in values)
-        return is_plain and not self._backend.is_alone and self._are_short(values)
+        return is_plain and not self._backend.is_alone and self._are_small(values)
 
-    def _are_short(self, values: list[list[Any]]) -> bool:
-        sent = [tf.TensorSpec(first.shape, self._carrier(first.dtype)) for first, *_ in values]
-        return _are_known(sent) and sum(map(_size_bytes, sent)) <= _SHORT_BYTES
+    def _are_small(self, values: list[Copies]) -> bool:
+        sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
+        return _are_known(sent) and sum(map(_size_bytes, sent)) <= _SMALL_BYTES
 
-    def all_reduce(self, values: list[list[Any]], state: ReducerState | None = None) -> list[Any]:
-        """Sums each value over this process's devices and over all ranks.
-
-        Args:
-            values: The copies of each value, one for each device.
-            state: For gradients, which may be compressed: what compressors keep from step to step.
-        """
+    def all_reduce(self, values: list[Copies], state: ReducerState | None = None) -> list[tf.Tensor]:
+        """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
         if self._backend.is_alone or not values:
             return sum_copies(values)
-        return self._measured([copies[0] for copies in values], lambda: self._all_reduce_when_due(values, state))
+        return self._timed([copies[0] for copies in values], lambda: self._all_reduce_when_due(values, state))
 
-    def all_gather(self, tensor: Any) -> Any:
+    def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, by rank."""
         if self._backend.is_alone:
             return tensor
-        return self._measured([tensor], lambda: self._send(lambda name: self._backend.all_gather(tensor, name), "gather"))
+        return self._timed([tensor], lambda: self._send(lambda name: self._backend.all_gather(tensor, name), "gather"))
 
-    def _measured(self, values: list[Any], send: Callable[[], Any]) -> Any:
+    def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         return send() if self.clock is None or tf.executing_eagerly() else self.clock.sending(values, send)
 
-    def _all_reduce_when_due(self, values: list[list[Any]], state: ReducerState | None) -> list[Any]:
-        """Compresses after the first steps only, if the user wants so."""
+    def _all_reduce_when_due(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
+        """Compresses only from the reducer's `start_step` on."""
         start_step = self._compressed_reducer.start_step
         if state is None or not start_step:
             return self._all_reduce(values, state)
@@ -154,134 +131,127 @@ class Executor:
         is_due = steps > start_step
         return list(tf.cond(is_due, lambda: self._all_reduce(values, state), lambda: self._all_reduce(values, None)))
 
-    def _all_reduce(self, values: list[list[Any]], state: ReducerState | None) -> list[Any]:
-        # Of a long sum, the short buckets too must not keep others waiting, which become ready meanwhile.
-        exact_reducer = self._small_reducer if self._are_short(values) else self._exact_reducer
+    def _all_reduce(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
+        # The small reducer blocks, so in a large all-reduce even small buckets avoid it: others become ready meanwhile.
+        exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
 
-        def steps(number: int, bucket: list[int], carried: list[list[Any]]) -> Steps:
-            firsts = [copies[0] for copies in carried]
+        def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
+            firsts = [copies[0] for copies in on_wire]
             size_bytes = sum(map(_size_bytes, firsts))
             is_worth_it = firsts[0].dtype == tf.float32 and _are_known(firsts) and size_bytes >= _WORTH_COMPRESSING_BYTES
             if state is None or not self.compresses or not is_worth_it:
-                return exact_reducer.steps(carried)
-            return self._compressed_reducer.steps(carried, state.within(f"{number}, {size_bytes} bytes"))
+                return exact_reducer.steps(on_wire)
+            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {size_bytes} bytes"))
 
-        # What sends a few numbers of each bucket pays for messages, not for bytes.
-        plan = plan_buckets if state is not None and self._compressed_reducer.sends_little else plan_gradients
+        # A low-rank reducer is bound by the number of messages, not by their bytes.
+        plan = plan_buckets if state is not None and self.is_low_rank else plan_gradients
         return self._in_buckets(values, steps, plan)
 
-    def to_owners(self, values: list[list[Any]], owners: Sequence[int]) -> list[Any]:
-        """The same as `all_reduce`, where each sum is needed by the rank that owns it; None for what other ranks own."""
+    def to_owners(self, values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+        """Reduce-scatter: like `all_reduce`, but each sum arrives only at its owner; other ranks get None."""
         return self._by_owner(self._owner_reducer.to_owners, values, owners)
 
-    def from_owners(self, values: list[Any], owners: Sequence[int]) -> list[Any]:
-        """Each value as the rank has it that owns it."""
+    def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
+        """Broadcasts each value from its owner."""
         return self._by_owner(self._owner_reducer.from_owners, [[value] for value in values], owners)
 
-    def _by_owner(self, way: Callable[..., Steps], values: list[list[Any]], owners: Sequence[int]) -> list[Any]:
-        def steps(number: int, bucket: list[int], carried: list[list[Any]]) -> Steps:
-            return way(carried, [owners[index] for index in bucket])
+    def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+        def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
+            return collective(on_wire, [owners[index] for index in bucket])
 
         def plan(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int) -> list[list[int]]:
             return plan_owner_buckets(sizes_bytes, dtypes, owners, full_bytes(sum(sizes_bytes), fusion_bytes))
 
         return self._in_buckets(values, steps, plan)
 
-    def _in_buckets(self, values: list[list[Any]], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]]) -> list[Any]:
-        """What comes out of the steps of each bucket; these are given its number, and the places of its values, and these."""
-        carried = [[tf.cast(copy, self._carrier(copy.dtype)) for copy in copies] for copies in values]
-        firsts = [copies[0] for copies in carried]
+    def _in_buckets(
+        self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]]
+    ) -> list[tf.Tensor]:
+        """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
+        on_wire = [[tf.cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
+        firsts = [copies[0] for copies in on_wire]
         buckets = plan([_size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
-        found = self._run([steps(number, places, [carried[place] for place in places]) for number, places in enumerate(buckets)])
+        found = self._run([steps(number, indices, [on_wire[index] for index in indices]) for number, indices in enumerate(buckets)])
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
         return [None if result is None else tf.cast(result, dtype) for result, dtype in given]
 
-    def _run(self, buckets: list[Steps]) -> list[list[Any]]:
-        """In turns: the first message of a new bucket, then the next one of each bucket that is under way."""
-        sums: list[list[Any]] = [[] for _ in buckets]
-        answers: dict[int, Any] = {}
-        begun: collections.deque[tuple[int, Message]] = collections.deque()
-        gate = self._gate()
-        waiting, under_way = list(range(len(buckets))), list[int]()
-        while waiting or under_way:
-            under_way = waiting[:1] + under_way
+    def _run(self, buckets: list[Steps]) -> list[list[tf.Tensor]]:
+        """Interleaves the buckets: the first message of a new one, then the next message of each active one."""
+        sums: list[Copies] = [[] for _ in buckets]
+        replies: dict[int, object] = {}
+        in_flight: collections.deque[tuple[int, Message]] = collections.deque()
+        gate = []  # precedes the first bucket, whose preparation may start to send
+        if not tf.executing_eagerly():
+            gate = [self._graph_barrier("reduce"), *([self._token.read_value()] if self._backend.in_order else [])]
+        waiting, active = list(range(len(buckets))), list[int]()
+        while waiting or active:
+            active = waiting[:1] + active
             waiting = waiting[1:]
-            for bucket in list(under_way):
+            for bucket in list(active):
                 # Buckets are prepared in this order too, or the first one would wait for the work of others.
                 with tf.control_dependencies(gate):
-                    message, sums[bucket] = _next(buckets[bucket], answers.pop(bucket, None))
+                    message, sums[bucket] = _next(buckets[bucket], replies.pop(bucket, None))
                 if message is None:
-                    under_way.remove(bucket)
+                    active.remove(bucket)
                     continue
                 gate = gate if message.ready is None else [message.ready]
-                if message.begun:
-                    begun.append((bucket, message))
-                    under_way.remove(bucket)
+                if message.is_started:
+                    in_flight.append((bucket, message))
+                    active.remove(bucket)
                 else:
-                    answers[bucket] = self._send(message.send, "reduce", in_order=message.in_order)
-        # A thread that waits is one less for the backward pass.
-        while begun:
-            bucket, message = begun.popleft()
+                    replies[bucket] = self._send(message.send, "reduce", in_order=message.in_order)
+        # Started messages are awaited last: a waiting thread is one less for the backward pass.
+        while in_flight:
+            bucket, message = in_flight.popleft()
             with tf.control_dependencies(gate):
                 following, sums[bucket] = _next(buckets[bucket], self._send(message.send, "reduce"))
             if following is not None:
                 gate = [following.ready]
-                begun.append((bucket, following))
+                in_flight.append((bucket, following))
         return sums
 
-    def _gate(self) -> list[Any]:
-        """What comes before the first bucket, whose preparation may begin to send."""
-        if tf.executing_eagerly():
-            return []
-        return [self._met("reduce"), *([self._token.read_value()] if self._backend.in_order else [])]
-
-    def _send(self, send: Callable[[str], Any], kind: str, *, in_order: bool = False) -> Any:
+    def _send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
-        met, notes = self._met(kind), graph_notes()
+        barrier, notes = self._graph_barrier(kind), graph_notes()
         number = notes["sent"] = notes.get("sent", 0) + 1
-        with tf.control_dependencies([met]), _distinct(number):
+        with tf.control_dependencies([barrier]), _distinct(number):
             if in_order or self._backend.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
             result = send(f"tfdist.{kind}.{number}")
-        # The next graph may use the same names, or be this one: there the ranks meet only when this message is through.
-        with tf.control_dependencies([self._needed(result)]):
+        # A backend's operation may not be stateful: a rank that ignores its result would prune it, and the others would hang.
+        used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
+        keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
+        # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
+        with tf.control_dependencies([keep_alive]):
             self._token.assign_add(1)
         return result
 
-    def _needed(self, result: Any) -> Any:
-        """What keeps a message in the graph of a rank that does not use what comes out of it, as others do.
-
-        An engine's operation may not say that it has an effect, and TensorFlow would leave it out there: the others would wait.
-        """
-        looked_at = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
-        return tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=looked_at)
-
-    def _met(self, kind: str) -> Any:
+    def _graph_barrier(self, kind: str) -> tf.Tensor:
         if "barrier" not in graph_notes():
             self.barrier(lambda: f"{kind} tensors outside of a step", 0)
         return graph_notes()["barrier"]
 
-    def _in_order(self, operation: Callable[[], Any]) -> Any:
+    def _in_order(self, operation: Callable[[], _Result]) -> _Result:
         with tf.control_dependencies([self._token.read_value()]):
             result = operation()
         with tf.control_dependencies(tf.nest.flatten(result)):
             self._token.assign_add(1)
         return result
 
-    def _carrier(self, dtype: tf.DType) -> tf.DType:
-        """The dtype in which the engine adds: halves as float32, so that a sum cannot overflow and no engine adds them slowly."""
+    def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
+        """The dtype in which the backend adds: float32 for halves, which would overflow, and which some backends add slowly."""
         if dtype.name in self._backend.sum_dtypes:
             return dtype
         return tf.float32 if dtype.is_floating else tf.int64
 
 
 def create_local_executor() -> Executor:
-    """That of a rank which knows of no other."""
+    """An executor whose collectives stay within this process."""
     control, backend = connect(None)
-    own_sum = NativeReducer(backend, packed=False)
-    return Executor(backend, Coordinator(control), 0, own_sum, own_sum)
+    reducer = NativeReducer(backend, packed=False)
+    return Executor(backend, Coordinator(control), 0, reducer, reducer)
 
 
 def _distinct(number: int) -> contextlib.AbstractContextManager[None]:
@@ -293,21 +263,21 @@ def _distinct(number: int) -> contextlib.AbstractContextManager[None]:
     return tf.compat.v1.get_default_graph()._attr_scope({"_tfdist_collective": tf.compat.v1.AttrValue(i=number)})
 
 
-def _next(steps: Steps, answer: Any) -> tuple[Message | None, list[Any]]:
-    """The next message of a bucket, or its sums."""
+def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
+    """The next message of a bucket, or its results."""
     try:
-        return steps.send(answer), []
+        return steps.send(reply), []
     except StopIteration as end:
         return None, end.value
 
 
 def graph_notes() -> dict[str, Any]:
-    """What this module notes about the graph that is being built: kept with the graph, and gone with it.
+    """State about the graph that is being built, which lives as long as the graph.
 
-    The branches of a condition belong to the graph around them: the ranks have met there, and names of messages are not used twice.
+    Branches and loop bodies share that of the enclosing graph: its barrier covers them, and message names stay unique.
     """
     graph = tf.compat.v1.get_default_graph()
-    while type(graph).__name__ in _PARTS_OF_GRAPHS:
+    while type(graph).__name__ in _CONTROL_FLOW_GRAPHS:
         graph = graph.outer_graph
     notes: list[dict[str, Any]] = graph.get_collection_ref("tfdist")
     if not notes:
@@ -315,7 +285,7 @@ def graph_notes() -> dict[str, Any]:
     return notes[0]
 
 
-def _are_known(tensors: list[Any]) -> bool:
+def _are_known(tensors: list[tf.Tensor]) -> bool:
     return all(tensor.shape.is_fully_defined() for tensor in tensors)
 
 

@@ -98,7 +98,7 @@ class ProcessGroup:
 
     def all_reduce_max(self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample") -> tf.Tensor:
         """A barrier that returns the largest of the ranks' integers."""
-        return self._executor.barrier(lambda: purpose, value, greatest=True)
+        return self._executor.barrier(lambda: purpose, value, maximum=True)
 
     def step_barrier(self, purpose: Purpose, samples: tf.Tensor) -> tf.Tensor:
         """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size."""
@@ -183,11 +183,11 @@ class ProcessGroup:
     @property
     def is_low_rank(self) -> bool:
         """Whether a compressed sum holds parts of earlier steps, and only a few directions of this one."""
-        return self._executor.sends_little
+        return self._executor.is_low_rank
 
     def fits_one_message(self, values: list[Copies]) -> bool:
         """Whether values are small enough to be all-reduced together, uncompressed."""
-        return self._executor.is_one_message(values)
+        return self._executor.fits_one_message(values)
 
     # Arrays of the host ------------------------------------------------------------------------------------------------------
 

@@ -1,17 +1,19 @@
-"""What is done to single gradients, dense or slices, and to other values of replicas."""
+"""Helpers for dense and sparse gradients, and for other values of replicas."""
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import tensorflow as tf
+
+from tfdist.errors import ArgumentTypeError
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Copies: TypeAlias = list[Gradient]
 """One value on each device of this rank."""
 
 
-def scale(value: Any, factor: Any) -> Any:
-    """Multiplies a tensor, or slices, in its own dtype; 0 times what is no number is 0."""
+def scale(value: Gradient, factor: float | tf.Tensor) -> Gradient:
+    """Multiplies a tensor or slices in their own dtype; 0 times NaN or infinity is 0."""
     if isinstance(value, tf.IndexedSlices):
         return tf.IndexedSlices(scale(value.values, factor), value.indices, value.dense_shape)
     if not value.dtype.is_floating:
@@ -19,8 +21,8 @@ def scale(value: Any, factor: Any) -> Any:
     return tf.math.multiply_no_nan(value, tf.cast(factor, value.dtype))
 
 
-def merge_duplicates(value: Any) -> Any:
-    """Sums the slices of each row, so that a row occurs once: Keras 3's Adam would square and add them one by one."""
+def merge_duplicates(value: Gradient) -> Gradient:
+    """Sums the slices with equal indices: Keras 3's Adam would square and add them one by one."""
     if not isinstance(value, tf.IndexedSlices):
         return value
     indices, positions = tf.unique(value.indices)
@@ -28,23 +30,22 @@ def merge_duplicates(value: Any) -> Any:
     return tf.IndexedSlices(rows, indices, value.dense_shape)
 
 
-def check_numbers(value: Any) -> None:
-    """Refuses to sum what is no number."""
-    dtype = getattr(value.values[0] if isinstance(value, tf.distribute.DistributedValues) else value, "dtype", None)
+def check_numbers(value: object) -> None:
+    """Refuses to reduce booleans and strings."""
+    dtype: tf.DType = getattr(value.values[0] if isinstance(value, tf.distribute.DistributedValues) else value, "dtype", None)
     if dtype in (tf.bool, tf.string):
-        raise TypeError(
-            "Replicas can sum numbers, and take their mean: cast truth values to integers to count them, and use `gather` for "
-            f"strings. Received: a value of dtype {dtype.name}."
-        )
+        raise ArgumentTypeError("Replicas can sum numbers only: cast booleans to integers, and `gather` strings.", dtype=dtype.name)
 
 
-def mean(total: Any, count: int) -> Any:
-    """What a sum is divided by how many were summed; of integers a float, as TensorFlow has it on one process."""
+def mean(total: Gradient, count: int) -> Gradient:
+    """Divides a sum by its count; integers give a float, as in TensorFlow on one process."""
     return scale(total, 1 / count) if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating else total / count
 
 
-def gather_strings(strings: Any, gather: Callable[[Any], Any], longest: Callable[[Any], Any]) -> Any:
-    """The strings of all ranks, sent as bytes, each filled up with zeros to the length of the longest of all ranks."""
+def gather_strings(
+    strings: tf.Tensor, gather: Callable[[tf.Tensor], tf.Tensor], longest: Callable[[tf.Tensor], tf.Tensor]
+) -> tf.Tensor:
+    """All-gathers strings as bytes, padded with zeros to the longest of all ranks."""
     lengths = tf.strings.length(strings)
     width = longest(tf.cast(tf.reduce_max(tf.concat([[1], tf.reshape(lengths, [-1])], 0)), tf.int64))
     characters = gather(tf.io.decode_raw(strings, tf.uint8, fixed_length=tf.cast(width, tf.int32)))

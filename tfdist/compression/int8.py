@@ -1,7 +1,6 @@
-"""Eight bits an element."""
+"""Quantization to eight bits, with error feedback."""
 
 import math
-from typing import Any
 
 import tensorflow as tf
 
@@ -12,13 +11,13 @@ _INF, _NAN = 127, -128
 
 
 class Int8Compressor(Compressor):
-    """Sends each element as one of 253 equal steps between the row's extremes; the rest is kept for the next time.
+    """Quantizes each element to one of 253 equally spaced levels between the row's extremes.
 
     ```
-    scale = max |x| / 126         over the finite elements of a row, which is one rank's part of a bucket
+    scale = max |x| / 126         over the finite elements of a row, which is one rank's shard of a bucket
     wire  = scale (4 bytes), round(x / scale) (1 byte each); 127, -127 and -128 stand for inf, -inf and NaN
     y     = scale * wire
-    e     = x - y                 kept, and added to x in the next step: what is sent over time is what was to be sent
+    e     = x - y                 the residual, added to x in the next step, so that nothing is lost over time
     ```
 
     Example:
@@ -27,14 +26,12 @@ class Int8Compressor(Compressor):
         [[126.0, -3.0, inf, 0.0]]
 
     Reference:
-        Seide et al. 2014, "1-bit stochastic gradient descent", section 3, for the error that is kept. Here eight bits with a scale
-        for each bucket and rank.
+        Seide et al. 2014, "1-bit stochastic gradient descent", section 3, for error feedback. Here eight bits, scaled by row.
     """
 
-    name = "int8"
     keeps_error = True
 
-    def encode(self, x: Any) -> Any:
+    def encode(self, x: tf.Tensor) -> tf.Tensor:
         finite = tf.math.is_finite(x)
         largest = tf.reduce_max(tf.where(finite, tf.abs(x), 0.0), axis=1, keepdims=True)
         scale = largest / _LARGEST
@@ -44,7 +41,7 @@ class Int8Compressor(Compressor):
         codes = tf.bitcast(tf.cast(tf.where(finite, steps, special), tf.int8), tf.uint8)
         return tf.concat([tf.bitcast(tf.reshape(scale, [-1]), tf.uint8), codes], axis=1)
 
-    def decode(self, wire: Any, length: int) -> Any:
+    def decode(self, wire: tf.Tensor, length: int) -> tf.Tensor:
         scale = tf.bitcast(wire[:, :4], tf.float32)[:, None]
         codes = tf.cast(tf.bitcast(wire[:, 4:], tf.int8), tf.float32)
         y = codes * scale

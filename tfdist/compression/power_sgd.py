@@ -1,38 +1,37 @@
-"""Gradients as products of two thin matrices."""
+"""PowerSGD: low-rank compression of gradients."""
 
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import Any
 
 from tfdist.arguments import check_number
 
 
 @dataclasses.dataclass(frozen=True)
 class PowerSGD:
-    """Sends of each matrix of gradients its product with a few directions; what is left over is kept for the next step.
+    """Low-rank gradient compression with error feedback: sends each matrix's product with a few directions.
 
     ```
-    each rank   M = g + e                       g: its gradient (n x m)       e: what it has not sent
+    each rank   M = g + e                       g: its gradient (n x m)       e: its residual
                 Q = orthogonalise(Q)            m x r, from the step before; at first random, the same on all ranks
     all         P = orthogonalise(sum of M Q)   n x r
                 Q = sum of M' P                 m x r
-                take P Q' for the sum           of all M, as near as r directions come
+                take P Q' for the sum           of all M, approximated in r directions
     each rank   e = M - P P' M
     ```
 
-    Two sums of r (n + m) numbers take the place of one of n m. What is small, and what has one axis, is sent whole with the first.
-    A kernel of a convolution is a matrix with a column for each filter.
+    Two all-reduces of together r (n + m) numbers replace one of n m. Vectors and small matrices are sent whole with the first.
+    A convolution kernel is a matrix with a column for each filter.
 
     Args:
         rank: r, 1 or more. Defaults to 2.
         start_step: The first step whose gradients are compressed. Defaults to 0.
-        warm_start: Whether Q is that of the step before, and not random in each step. Defaults to `True`.
-        error_feedback: Whether e is kept, and not dropped. Defaults to `True`.
+        warm_start: Whether Q is reused from the previous step, instead of drawn at random. Defaults to `True`.
+        error_feedback: Whether the residual e is added to the next gradient, instead of dropped. Defaults to `True`.
         min_ratio: How many times smaller a matrix must become to be compressed, 1 or more. Defaults to 2.
 
     Raises:
-        ValueError: If a number is outside its range.
+        InvalidArgumentError: If a number is outside its range.
 
     Example:
         >>> strategy = tfdist.HierarchicalStrategy(compression=tfdist.compression.PowerSGD(rank=4))
@@ -54,7 +53,7 @@ class PowerSGD:
         check_number("min_ratio", self.min_ratio, lambda ratio: ratio >= 1, "a number of 1 or more")
 
     def matrix_shape(self, shape: Sequence[int]) -> tuple[int, int] | None:
-        """As what matrix a gradient is compressed; None if it is sent whole.
+        """The shape of the matrix as which a gradient is compressed; None if it is sent whole.
 
         Example:
             >>> PowerSGD(rank=2).matrix_shape([3, 3, 64, 128]), PowerSGD(rank=2).matrix_shape([128])
@@ -64,6 +63,6 @@ class PowerSGD:
         fits = rows * columns >= self.min_ratio * self.rank * (rows + columns)
         return (rows, columns) if fits and self.rank <= min(rows, columns) else None
 
-    def get_config(self) -> dict[str, Any]:
-        """What must be the same on all ranks."""
+    def get_config(self) -> dict[str, object]:
+        """The settings, which must be equal on all ranks."""
         return dataclasses.asdict(self)

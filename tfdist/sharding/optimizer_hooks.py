@@ -1,47 +1,47 @@
-"""Optimizers that update a part of the variables on each rank."""
+"""Hooks that make an optimizer update only this rank's shard of the variables."""
 
-from typing import Any
+from __future__ import annotations
 
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves
 from tfdist.integration.optimizers.reduction import exchange_to_owners
+from tfdist.step.components import Pairs
 from tfdist.step.runner import runner_of
 
-_SUM = "_all_reduce_sum_gradients"
 _UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_distributed_apply")
-"""What updates all variables, outside of the replicas: in Keras 3, in Keras 2, and in its legacy optimizers."""
+"""The cross-replica update method in Keras 3, in Keras 2, and in its legacy optimizers."""
 
 
-def shard(optimizer: Any) -> None:
-    """Lets an optimizer, or those inside it, update on each rank what the strategy's `OptimizerSharding` gives to it.
+def shard(optimizer: keras.optimizers.Optimizer | None) -> None:
+    """Hooks an optimizer, or those inside it, to update only what `OptimizerSharding` assigns to this rank; idempotent.
 
-    It does so in Keras's own methods; a loop of the user's goes on as before, with all slots on all ranks. More calls do nothing.
+    This applies within Keras's methods; a custom training loop keeps the whole optimizer state on every rank.
     """
     for inner in leaves(optimizer) if optimizer is not None else ():
         if _UPDATES[0 if KERAS_3 else 1] not in vars(inner) and _UPDATES[2] not in vars(inner):
             _hook(inner)
 
 
-def _hook(inner: Any) -> None:
+def _hook(inner: keras.optimizers.Optimizer) -> None:
     name = next(name for name in _UPDATES if hasattr(inner, name))
     update = getattr(inner, name)
 
-    def update_mine(distribution: Any, grads_and_vars: Any, *args: Any, **kwargs: Any) -> Any:
+    def update_shard(distribution: tf.distribute.Strategy, grads_and_vars: Pairs, *args: object, **kwargs: object) -> object:
         pairs = list(grads_and_vars)
         if current_call() is None:
             return update(distribution, pairs, *args, **kwargs)
         return runner_of(distribution).update(inner, pairs, lambda owned: update(distribution, owned, *args, **kwargs))
 
-    object.__setattr__(inner, name, update_mine)
+    object.__setattr__(inner, name, update_shard)
     if KERAS_3:
-        object.__setattr__(inner, _SUM, _sum_to_owners)
+        object.__setattr__(inner, "_all_reduce_sum_gradients", _reduce_to_owners)
 
 
-def _sum_to_owners(grads_and_vars: Any) -> list[Any]:
-    """In the place of an all-reduce; called in each replica."""
+def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
+    """Replaces the optimizer's all-reduce; called in each replica."""
     pairs = [(gradient, variable) for gradient, variable in grads_and_vars if gradient is not None]
     context = tf.distribute.get_replica_context()
     if context is None:

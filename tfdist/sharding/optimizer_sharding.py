@@ -1,9 +1,8 @@
-"""Variables of which each is updated by one rank, which alone keeps what its optimizer needs for it."""
+"""Optimizer sharding: each variable is updated by one rank, which alone holds its optimizer state."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
@@ -13,9 +12,11 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import is_elementwise
 from tfdist._compat.optimizers.slots import check_slots
 from tfdist._compat.variables import copies, fill, first_copy, hide_batch_size, unwrap, variable_path
+from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature, Features
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.deal import deal
 from tfdist.sharding.optimizer_hooks import shard
 from tfdist.step.components import Pairs, Reduce
@@ -23,53 +24,54 @@ from tfdist.step.partition import PartitionedUpdater, SPLIT_BY_ROWS
 
 
 class OptimizerSharding(PartitionedUpdater):
-    """Deals out the variables of a model over the ranks.
+    """Shards the optimizer state and the update over ranks.
 
     ```
-    a step       gradients are summed where their variables are updated       as many bytes as an all-reduce
+    a step       gradients are reduced to the owners of their variables       as many bytes as an all-reduce
                  each rank updates its variables                              its optimizer sees whole variables
-                 all get the new values
-    after `fit`  all ranks get all slots                                      any of them can save the model
+                 all ranks gather the new values
+    after `fit`  all ranks gather the optimizer state                         any of them can save the model
     ```
 
-    Of a variable that is larger than a rank's fair share, each rank has some rows, if the optimizer looks at each number alone.
-
-    Over the ranks of each group, all variables are dealt out alike; owners are numbered by their `place` in it.
+    A variable that is larger than a rank's fair share is split by rows, if the optimizer is elementwise. Each group of ranks
+    shards all variables in the same way; an owner is a rank's `place` in its group.
 
     Reference:
-        Rajbhandari et al. 2019, arXiv 1910.02054, section 5.1. There each rank has a part of all numbers; here it has whole
-        variables, so that an optimizer may look at their norms, or multiply them as matrices.
+        Rajbhandari et al. 2019, arXiv 1910.02054, section 5.1. There each rank owns a slice of all elements; here it owns whole
+        variables, so that an optimizer may use their norms, or multiply them as matrices.
     """
 
     @property
     def features(self) -> Features:
         return {Feature.SHARDING: True}
 
-    def owners(self, variables: Sequence[Any]) -> list[int]:
-        """The place of the rank that updates each variable; -1 where each updates some rows."""
+    def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
+        """The place of the rank that updates each variable, or `SPLIT_BY_ROWS`."""
         if any(not hasattr(variable, "tfdist_owner") for variable in variables):
-            self._deal(variables)
+            self._assign_owners(variables)
         return [variable.tfdist_owner for variable in variables]
 
-    def _deal(self, variables: Sequence[Any]) -> None:
-        parts = _kept_together(variables)
-        most_bytes = sum(_size_bytes(each) for part in parts for each in part) / len(self._first)
-        for variable in [part[0] for part in parts if _size_bytes(part[0]) > most_bytes and _can_be_cut(part[0], len(self._first))]:
+    def _assign_owners(self, variables: Sequence[tf.Variable]) -> None:
+        parts = _layer_groups(variables)
+        fair_share_bytes = sum(_size_bytes(each) for part in parts for each in part) / len(self._first)
+        for variable in [
+            part[0] for part in parts if _size_bytes(part[0]) > fair_share_bytes and _can_split(part[0], len(self._first))
+        ]:
             variable.tfdist_owner = SPLIT_BY_ROWS
         parts = [[each for each in part if getattr(each, "tfdist_owner", None) != SPLIT_BY_ROWS] for part in parts]
         owners = [next((each.tfdist_owner for each in part if hasattr(each, "tfdist_owner")), None) for part in parts]
         new = [part for part, owner in zip(parts, owners, strict=True) if owner is None]
-        dealt = iter(deal([sum(map(_size_bytes, part)) for part in new], len(self._first)))
+        assigned = iter(deal([sum(map(_size_bytes, part)) for part in new], len(self._first)))
         for part, owner in zip(parts, owners, strict=True):
-            owner = next(dealt) if owner is None else owner
+            owner = next(assigned) if owner is None else owner
             for variable in part:
                 variable.tfdist_owner = owner
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
-        values, places, own = list[Any](), list[int](), list[int]()
+        values, places, own = list[Gradient](), list[int](), list[int]()
         for (gradient, to), owner in zip(pairs, self.owners([to for _, to in pairs]), strict=True):
             pieces, of_pieces = [gradient], [owner]
-            if owner == SPLIT_BY_ROWS:  # all its new values are sent anyway, whatever rows of it were looked up
+            if owner == SPLIT_BY_ROWS:  # densified: all its new values are sent anyway, whichever rows were looked up
                 whole = _each_copy(gradient, tf.convert_to_tensor)
                 pieces = [_each_copy(whole, lambda copy, rows=rows: copy[rows]) for rows in self._rows(to)]
                 of_pieces = list(range(len(pieces)))
@@ -89,21 +91,16 @@ class OptimizerSharding(PartitionedUpdater):
             if owner == SPLIT_BY_ROWS:
                 rows = self._rows(variable)[self.place]
                 gradient = _each_copy(gradient, lambda copy, rows=rows, variable=variable: _take(copy, rows, variable.shape[0]))
+                for copy in copies(variable):
+                    with tf.device(copy.device):
+                        fill(copy, copy.read_value()[rows])
             if owner in (SPLIT_BY_ROWS, self.place):
                 found.append((gradient, variable))
-        self._keep_own_rows([variable for _, variable in pairs])
         return found
 
-    def _keep_own_rows(self, variables: Sequence[Any]) -> None:
-        """Lets variables of which each rank updates some rows have just these, until `publish`."""
-        for variable, owner in zip(variables, self.owners(variables), strict=True):
-            for copy in copies(variable) if owner == SPLIT_BY_ROWS else ():
-                with tf.device(copy.device):
-                    fill(copy, copy.read_value()[self._rows(variable)[self.place]])
-
-    def publish(self, variables: Sequence[Any]) -> None:
-        """Gives all ranks the new values of variables, each from the rank that has updated it."""
-        values, places, parts = list[Any](), list[int](), list[slice]()
+    def publish(self, variables: Sequence[tf.Variable]) -> None:
+        """Broadcasts the new values of each variable from its owner."""
+        values, places, parts = list[Gradient](), list[int](), list[slice]()
         for variable, owner in zip(variables, self.owners(variables), strict=True):
             pieces = [first_copy(variable).read_value()] if owner != SPLIT_BY_ROWS else self._pieces(variable)
             parts.append(slice(len(values), len(values) + len(pieces)))
@@ -111,13 +108,13 @@ class OptimizerSharding(PartitionedUpdater):
             values += pieces
         found = self._group.broadcast_from(values, places)
         for variable, part in zip(variables, parts, strict=True):
-            is_cut = part.stop - part.start > 1
-            for copy in copies(variable) if is_cut or places[part.start] != self.place else ():
+            is_split = part.stop - part.start > 1
+            for copy in copies(variable) if is_split or places[part.start] != self.place else ():
                 with tf.device(copy.device):
-                    fill(copy, tf.concat(found[part], 0)) if is_cut else copy.assign(found[part.start])
+                    fill(copy, tf.concat(found[part], 0)) if is_split else copy.assign(found[part.start])
 
-    def _pieces(self, variable: Any) -> list[Any]:
-        """The rows of each rank, of which this one has its own."""
+    def _pieces(self, variable: tf.Variable) -> list[Gradient]:
+        """This rank's rows, and placeholders for those of the other ranks."""
         shapes = [[rows.stop - rows.start, *variable.shape[1:]] for rows in self._rows(variable)]
         own = tf.ensure_shape(hide_batch_size(first_copy(variable).read_value()), shapes[self.place])
         pieces = [tf.fill(shape, tf.reshape(own, [-1])[0]) for shape in shapes]  # only the shapes of others are used
@@ -130,10 +127,10 @@ class OptimizerSharding(PartitionedUpdater):
             self.release(call.model.optimizer)
 
 
-def _kept_together(variables: Sequence[Any]) -> list[list[Any]]:
-    """All variables of a model: each matrix, with the vectors of its layer that come after it, such as its bias."""
-    call, found, last = current_call(), list[list[Any]](), dict[str, list[Any]]()
-    # An optimizer may have a part of the variables only, and another one the rest.
+def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:
+    """Groups the model's variables that share an owner: each matrix, with the vectors that follow it in its layer."""
+    call, found, last = current_call(), list[list[tf.Variable]](), dict[str, list[tf.Variable]]()
+    # An optimizer may have only some of the variables, and another one the rest.
     for variable in call.model.trainable_variables if call else ():
         layer = variable_path(variable).rpartition("/")[0]
         if len(variable.shape) > 1 or layer not in last:
@@ -144,45 +141,40 @@ def _kept_together(variables: Sequence[Any]) -> list[list[Any]]:
     return [*found, *([variable] for variable in variables if id(variable) not in known)]
 
 
-def _can_be_cut(variable: Any, ranks: int) -> bool:
-    """Whether there are rows for all ranks, and the model that runs has an optimizer that may see some of them only."""
+def _can_split(variable: tf.Variable, ranks: int) -> bool:
+    """Whether there is a row for each rank, and the running model's optimizer is elementwise."""
     call = current_call()
-    is_known = call is not None and not call.model.run_eagerly  # eagerly, some of Keras's assignments compare shapes
-    has_samples = len(variable.shape) > 1 and variable.shape[0] >= ranks
-    return is_known and has_samples and is_elementwise(call.model.optimizer)  # type: ignore[union-attr]
+    if call is None or call.model.run_eagerly:  # eagerly, some of Keras's assignments compare shapes
+        return False
+    return len(variable.shape) > 1 and variable.shape[0] >= ranks and is_elementwise(call.model.optimizer)
 
 
-def _size_bytes(variable: Any) -> int:
+def _size_bytes(variable: tf.Variable) -> int:
     return int(variable.shape.num_elements() * variable.dtype.size)
 
 
-def _each_copy(value: Any, change: Any) -> Any:
-    """Changes a tensor, or each device's copy of it."""
+def _each_copy(value: Gradient | tf.distribute.DistributedValues, change: Callable[..., tf.Tensor]) -> Gradient:
     if isinstance(value, tf.distribute.DistributedValues):
         return distribute_utils.regroup(tuple(change(copy) for copy in value.values))
     return change(value)
 
 
-def _take(gradient: Any, rows: slice, all_rows: int) -> Any:
-    """Some rows of a gradient that has all of them, or has been cut before."""
+def _take(gradient: Gradient, rows: slice, all_rows: int) -> tf.Tensor:
+    """Slices a gradient to some rows, unless it has been sliced already."""
     if isinstance(gradient, tf.IndexedSlices):
-        places = gradient.indices - rows.start
-        is_there = (places >= 0) & (places < rows.stop - rows.start)
-        # What is in no segment is left out.
-        gradient = tf.math.unsorted_segment_sum(gradient.values, tf.where(is_there, places, -1), rows.stop - rows.start)
+        indices, count = gradient.indices - rows.start, rows.stop - rows.start
+        segments = tf.where((indices >= 0) & (indices < count), indices, -1)  # -1 is dropped
+        gradient = tf.math.unsorted_segment_sum(gradient.values, segments, count)
     elif gradient.shape[0] == all_rows:
         gradient = gradient[rows]
     return hide_batch_size(gradient)
 
 
 def shard_groups(topology: Topology, shard_optimizer: bool | str) -> list[tuple[int, ...]]:
-    """The groups of ranks over which variables are dealt out; none if each rank updates all."""
-    if shard_optimizer not in (True, False, "hosts"):
-        raise ValueError(f"`shard_optimizer` must be one of [True, False, 'hosts']. Received: shard_optimizer={shard_optimizer!r}.")
+    """The groups of ranks over which variables are sharded; empty if every rank updates all."""
+    check_known("shard_optimizer", shard_optimizer, (True, False, "hosts"))
     if shard_optimizer != "hosts":
         return [tuple(range(topology.size))] if shard_optimizer and topology.size > 1 else []
     if not topology.is_even:
-        raise ValueError(
-            f"With shard_optimizer='hosts', each host has owners of all variables, and as many processes. Received: {topology}."
-        )
+        raise InvalidArgumentError("shard_optimizer='hosts' needs the same number of processes on each host.", topology=topology)
     return topology.groups if topology.size > topology.num_hosts else []

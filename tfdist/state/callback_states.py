@@ -1,38 +1,39 @@
-"""What callbacks remember, so that a checkpoint can hold it."""
+"""Saves and restores the state of callbacks, for checkpoints and for joining workers."""
+
+from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
 from tfdist._compat.keras_version import keras
 
+_Callback = TypeVar("_Callback", bound="keras.callbacks.Callback")
 _PLAIN = (bool, int, float, type(None))
-# What Keras's own callbacks count and compare with; their other attributes are the arguments of this run.
-_OF_KERAS = ("best", "best_epoch", "cooldown_counter", "epochs_since_last_save", "stopped_epoch", "wait")
-# What every callback has.
-_COMMON = frozenset({"model", "_model", "params", "validation_data", "_chief_worker_only", "_supports_tf_logs"})
+# The state of Keras's built-in callbacks; their other attributes are arguments of this run.
+_KERAS_STATE = ("best", "best_epoch", "cooldown_counter", "epochs_since_last_save", "stopped_epoch", "wait")
+_BASE_ATTRIBUTES = frozenset({"model", "_model", "params", "validation_data", "_chief_worker_only", "_supports_tf_logs"})
 
 
-def collect(callbacks: Sequence[Any]) -> list[dict[str, Any]]:
-    """For each callback its class, and its state: by `get_state`, or for Keras's own what they count and compare with."""
+def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
+    """Each callback's class name and state: from `get_state`, or the counters and best values of a built-in callback."""
     return [{"class": type(callback).__name__, "state": _state(callback)} for callback in callbacks]
 
 
-def collect_numbers(callbacks: Sequence[Any]) -> list[dict[str, Any]]:
-    """What a rank that joins must have in common with the others, since by it all ranks save, measure or end in the same step."""
-    return [{"class": type(each).__name__, "state": _numbers(each)} for each in callbacks if _is_in_common(each)]
+def collect_numbers(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
+    """The state that a joining worker must share with the others, so that all save, measure or stop in the same step."""
+    return [{"class": type(each).__name__, "state": _replicated_state(each)} for each in callbacks if _is_replicated(each)]
 
 
-def restore_numbers(callbacks: Sequence[Any], states: Sequence[dict[str, Any]]) -> None:
-    """Gives it to the same callbacks of another rank."""
-    for callback, state in _with_states(filter(_is_in_common, callbacks), states):
+def restore_numbers(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
+    """Loads what `collect_numbers` returned on another rank."""
+    for callback, state in _with_states(filter(_is_replicated, callbacks), states):
         vars(callback).update(state)
 
 
-def _numbers(callback: Any) -> dict[str, Any]:
-    """Numbers and flags of our own callbacks; the weights that `EarlyStopping` goes back to; what `fit` returns."""
+def _replicated_state(callback: keras.callbacks.Callback) -> dict[str, object]:
     if isinstance(callback, keras.callbacks.EarlyStopping):
         return {"best_weights": callback.best_weights}
     if isinstance(callback, keras.callbacks.History):
@@ -40,15 +41,13 @@ def _numbers(callback: Any) -> dict[str, Any]:
     return {name: value for name, value in vars(callback).items() if type(value) in _PLAIN}
 
 
-def _is_in_common(callback: Any) -> bool:
-    """Whether its numbers must be the same on all ranks; the classes of `tfdist.callbacks` say so themselves."""
-    return getattr(callback, "is_replicated", False) or isinstance(
-        callback, keras.callbacks.EarlyStopping | keras.callbacks.History
-    )
+def _is_replicated(callback: keras.callbacks.Callback) -> bool:
+    is_built_in = isinstance(callback, keras.callbacks.EarlyStopping | keras.callbacks.History)
+    return is_built_in or getattr(callback, "is_replicated", False)
 
 
-def restore(callbacks: Sequence[Any], states: Sequence[dict[str, Any]]) -> None:
-    """Gives callbacks their states back."""
+def restore(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
+    """Loads what `collect` returned."""
     for callback, state in _with_states(callbacks, states):
         if hasattr(callback, "set_state"):
             callback.set_state(state)
@@ -56,8 +55,8 @@ def restore(callbacks: Sequence[Any], states: Sequence[dict[str, Any]]) -> None:
             vars(callback).update(state)
 
 
-def _with_states(callbacks: Iterable[Any], states: Sequence[dict[str, Any]]) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Callbacks that have a state: the first of a class has that of the first, and so on; new ones have none."""
+def _with_states(callbacks: Iterable[_Callback], states: Sequence[dict[str, Any]]) -> Iterator[tuple[_Callback, dict[str, object]]]:
+    """Pairs callbacks with saved states by class and order, and skips those without one."""
     left = list(states)
     for callback in callbacks:
         found = next((state for state in left if state["class"] == type(callback).__name__), None)
@@ -67,10 +66,11 @@ def _with_states(callbacks: Iterable[Any], states: Sequence[dict[str, Any]]) -> 
                 yield callback, found["state"]
 
 
-def warn_of_others(callbacks: Sequence[Any]) -> None:
-    """Names, in one warning, callbacks of the user that remember something and do not take part."""
-    others = (each for each in callbacks if _package(each) not in (keras.__name__, "tfdist") and not hasattr(each, "get_state"))
-    names = sorted({type(each).__name__ for each in others if vars(each).keys() - _COMMON})
+def warn_of_others(callbacks: Sequence[keras.callbacks.Callback]) -> None:
+    """Warns once about user callbacks that have attributes but no `get_state`."""
+    known = (keras.__name__, __name__.partition(".")[0])
+    others = (each for each in callbacks if _package(each) not in known and not hasattr(each, "get_state"))
+    names = sorted({type(each).__name__ for each in others if vars(each).keys() - _BASE_ATTRIBUTES})
     if names:
         warnings.warn(
             f"These callbacks have attributes that a checkpoint does not hold: {', '.join(names)}. Give them `get_state()`, which "
@@ -79,15 +79,15 @@ def warn_of_others(callbacks: Sequence[Any]) -> None:
         )
 
 
-def _state(callback: Any) -> dict[str, Any] | None:
+def _state(callback: keras.callbacks.Callback) -> dict[str, object] | None:
     if hasattr(callback, "get_state"):
         return callback.get_state()
     if _package(callback) != keras.__name__:
         return None
-    kept = {name: value for name, value in vars(callback).items() if name in _OF_KERAS}
-    found = {name: value for name, value in kept.items() if isinstance(value, (*_PLAIN, np.number))}
+    state = {name: value for name, value in vars(callback).items() if name in _KERAS_STATE}
+    found = {name: value for name, value in state.items() if isinstance(value, (*_PLAIN, np.number))}
     return {name: value.item() if isinstance(value, np.number) else value for name, value in found.items()}
 
 
-def _package(callback: Any) -> str:
+def _package(callback: keras.callbacks.Callback) -> str:
     return type(callback).__module__.partition(".")[0]

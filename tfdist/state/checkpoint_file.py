@@ -1,4 +1,4 @@
-"""Checkpoints as files: whole or not at all, and found damaged if they are."""
+"""Checkpoint files: written atomically, and verified by checksums when read."""
 
 import io
 import json
@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from tfdist.errors import CheckpointError
 from tfdist.state.position import TrainingPosition
 from tfdist.state.training_state import is_extension_dtype
 
@@ -22,22 +23,19 @@ _PATTERN = re.compile(r"epoch-(\d{6,})(?:-step-(\d{8,}))?\.tfdist")
 
 
 class Checkpoint(NamedTuple):
-    """What is in a file."""
+    """The contents of a checkpoint file."""
 
-    about: dict[str, Any]
-    """Plain values: the format, the place, the model's signature, states of callbacks."""
-
+    about: dict[str, Any]  # JSON metadata: the format, the training position, the model's signature, callback states
     arrays: dict[str, np.ndarray]
-    """Values of variables."""
 
     @property
     def place(self) -> TrainingPosition:
-        """Where training goes on."""
+        """The training position to resume from."""
         return TrainingPosition(**self.about["place"])
 
 
 def pack(checkpoint: Checkpoint) -> bytes:
-    """A checkpoint as bytes, with sums that tell whether they are whole.
+    """Serializes a checkpoint, with checksums.
 
     Example:
         >>> unpack(pack(Checkpoint({"epoch": 3}, {"w": np.ones(2)}))).about
@@ -52,13 +50,13 @@ def pack(checkpoint: Checkpoint) -> bytes:
 
 
 def unpack(data: bytes) -> Checkpoint:
-    """What `pack` packed; a ValueError if it is not whole."""
+    """Deserializes a checkpoint; a `CheckpointError` if it is truncated or corrupt."""
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as file:
             arrays = {name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()}
         about = json.loads(arrays.pop("__about__").tobytes().decode())
     except (zipfile.BadZipFile, EOFError, KeyError, OSError, ValueError) as error:
-        raise ValueError(f"not a whole checkpoint ({error})") from error
+        raise CheckpointError("The checkpoint is truncated or corrupt.", cause=str(error)) from error
     arrays |= {name: arrays[name].view(dtype) for name, dtype in about.pop("dtypes", {}).items()}
     return Checkpoint(about, arrays)
 
@@ -71,7 +69,7 @@ def _read_array(data: bytes) -> np.ndarray:
 
 
 def write(folder: pathlib.Path, checkpoint: Checkpoint, keep: int) -> None:
-    """Writes a file that is there whole or not at all, and removes the oldest ones until `keep` remain."""
+    """Writes a checkpoint atomically, and removes the oldest ones until `keep` remain."""
     folder.mkdir(parents=True, exist_ok=True)
     epoch, step, *_ = checkpoint.place
     path = folder / (f"epoch-{epoch:06d}-step-{step:08d}.tfdist" if step else f"epoch-{epoch:06d}.tfdist")
@@ -92,17 +90,18 @@ def files(folder: pathlib.Path) -> list[pathlib.Path]:
 
 
 def newest(folder: pathlib.Path) -> tuple[pathlib.Path, Checkpoint] | None:
-    """The newest checkpoint that is whole; damaged ones are named in a warning. None if there is none."""
+    """The newest intact checkpoint, or None if the folder has no checkpoints; logs a warning for each damaged one."""
     damaged = []
     for path in reversed(files(folder)):
         try:
             return path, unpack(path.read_bytes())
         except ValueError as error:
-            _log.warning("%s is damaged: %s. The one before it is used.", path, error)
+            _log.warning("%s is damaged, so the previous one is used. %s", path, error)
             damaged.append(path.name)
     if damaged:
-        raise ValueError(
-            "No checkpoint in this folder is whole, and none is overwritten; give another folder to begin anew. Received: "
-            f"{folder} with {', '.join(damaged)}."
+        raise CheckpointError(
+            "All checkpoints are damaged, and none is overwritten; use another folder to start over.",
+            directory=str(folder),
+            damaged=damaged,
         )
     return None

@@ -1,7 +1,7 @@
-"""The training state in checkpoints of format 2, which 0.1.0 wrote.
+"""Upgrades checkpoints of format 2, which 0.1.0 wrote.
 
 It differs from format 3 in three ways: names in the signature still have Keras's counters, only the optimizer that the model was
-compiled with is saved, and some optimizers had fewer slots.
+compiled with is saved, and some optimizers had fewer state variables.
 """
 
 from __future__ import annotations
@@ -43,6 +43,6 @@ def upgrade_arrays(saved: Mapping[str, np.ndarray], model: keras.Model) -> dict[
         elif id(variable) in unsaved:
             arrays[f"v{index}"] = np.asarray(variable.numpy())
         else:
-            name, ownership = saved_by(saved.keys(), position)
-            arrays[f"{ownership.key}{index}"], position = saved[name], position + 1
+            name, placement = saved_by(saved.keys(), position)
+            arrays[f"{placement.key}{index}"], position = saved[name], position + 1
     return arrays

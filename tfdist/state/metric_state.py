@@ -1,23 +1,24 @@
-"""What metrics have counted of an epoch that is not over."""
+"""Saves and restores the state of metrics in the middle of an epoch."""
 
-from typing import Any
+from __future__ import annotations
 
 import numpy as np
+import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, total_of, unwrap
+from tfdist.comm.process_group import ProcessGroup
 
 
-def metric_state(model: Any, group: Any) -> np.ndarray:
-    """The values of all copies of the metrics' variables, a row for each rank; all ranks must call it."""
+def metric_state(model: keras.Model, group: ProcessGroup) -> np.ndarray:
+    """All copies of the metrics' variables, flattened and stacked by rank; all ranks must call it."""
     return group.all_gather_stacked(_values(model))
 
 
-def restore_metrics(model: Any, state: np.ndarray, group: Any) -> None:
-    """Gives metrics their values back.
+def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup) -> None:
+    """Loads what `metric_state` returned.
 
-    Keras 2 makes metrics in the first step: there it is added to what they have counted in it; but they are left alone if the state
-    is that of other replicas.
+    Keras 2 creates metrics in the first step, so there the state is added to that step's, and ignored if other replicas saved it.
     """
     values = _values(model)
     if state.shape != (group.size, len(values)):
@@ -25,42 +26,43 @@ def restore_metrics(model: Any, state: np.ndarray, group: Any) -> None:
             _restore_totals(_variables(model), state)
         return
     added = values if not KERAS_3 else np.zeros_like(values)
-    place = 0
+    offset = 0
     for variable in _variables(model):
-        mine, length = copies(variable), int(np.prod(variable.shape))
-        parts = [slice(place + length * index, place + length * (index + 1)) for index in range(len(mine))]
-        for copy, part in zip(mine, parts, strict=True):
+        local, length = copies(variable), int(np.prod(variable.shape))
+        parts = [slice(offset + length * index, offset + length * (index + 1)) for index in range(len(local))]
+        for copy, part in zip(local, parts, strict=True):
             copy.assign((state[group.rank, part] + added[part]).reshape(copy.shape).astype(copy.dtype.as_numpy_dtype))
         total = total_of(variable)
         if total is not None:
             before = np.sum([state[:, part].sum(0) for part in parts], 0).reshape(variable.shape)
             now = total.numpy() if not KERAS_3 else 0
             total.assign((before + now).astype(variable.dtype.as_numpy_dtype))
-        place += length * len(mine)
+        offset += length * len(local)
 
 
-def _restore_totals(variables: list[Any], state: np.ndarray) -> None:
-    """The same from other replicas: together, those that are here have counted as much."""
+def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
+    """Loads the state of another number of replicas, preserving each variable's total."""
     lengths = [int(np.prod(variable.shape)) for variable in variables]
-    num_copies, place = state.shape[1] // max(1, sum(lengths)), 0
+    num_copies, offset = state.shape[1] // max(1, sum(lengths)), 0
     for variable, length in zip(variables, lengths, strict=True):
-        counted = state[:, place : place + length * num_copies].reshape(-1, length).sum(0)
+        counted = state[:, offset : offset + length * num_copies].reshape(-1, length).sum(0)
         total = counted.reshape(variable.shape).astype(variable.dtype.as_numpy_dtype)
         variable.distribute_total(total) if hasattr(variable, "distribute_total") else variable.assign(total)
-        place += length * num_copies
+        offset += length * num_copies
 
 
-def metrics_now(model: Any) -> dict[str, float]:
+def metrics_now(model: keras.Model) -> dict[str, float]:
+    """The current results of the model's scalar metrics."""
     if KERAS_3:
         return {name: float(value) for name, value in model.get_metrics_result().items() if np.ndim(value) == 0}
     return {metric.name: float(metric.result()) for metric in model.metrics}
 
 
-def _variables(model: Any) -> list[Any]:
+def _variables(model: keras.Model) -> list[tf.Variable]:
     found = model.metrics_variables if KERAS_3 else [variable for metric in model.metrics for variable in metric.variables]
     return [variable for variable in map(unwrap, found) if variable.dtype.is_floating or variable.dtype.is_integer]
 
 
-def _values(model: Any) -> np.ndarray:
+def _values(model: keras.Model) -> np.ndarray:
     parts = [copy.numpy().astype(np.float64).ravel() for variable in _variables(model) for copy in copies(variable)]
     return np.concatenate(parts) if parts else np.zeros(0)

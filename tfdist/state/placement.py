@@ -1,102 +1,97 @@
-"""Who has a variable's values."""
+"""Placements: how a variable's values are distributed over ranks."""
 
 from collections.abc import Collection, Sequence
-from typing import Any
 
 import numpy as np
+import tensorflow as tf
 
 from tfdist._compat.variables import copies, fill, first_copy
 from tfdist.comm.process_group import ProcessGroup
 
 
 class Placement:
-    """How a variable's values are spread over the ranks, and so saved, and given back to any number: here, all have the same."""
+    """Saves a variable, and restores it on any number of ranks. This base class is for replicated variables."""
 
-    key = "v"  # how a checkpoint names arrays of this kind
+    key = "v"  # the prefix of its arrays in a checkpoint
 
-    def save(self, variable: Any, group: ProcessGroup) -> np.ndarray:
-        """The variable's values, the same on all ranks, which must all call it."""
+    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
+        """Gathers the variable's values on all ranks; all must call it."""
         return np.asarray((variable if hasattr(variable, "numpy") else variable.read_value()).numpy())
 
-    def restore(self, variable: Any, saved: np.ndarray, group: ProcessGroup) -> None:
-        """Gives this rank its values of what `save` returned, on whatever number of ranks."""
+    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
+        """Assigns this rank's share of what `save` returned."""
         variable.assign(saved)
 
 
-class _Parts(Placement):
+class _Partial(Placement):
     key = "own"
 
-    def save(self, variable: Any, group: ProcessGroup) -> np.ndarray:
+    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
         return group.all_gather_stacked(first_copy(variable).numpy())
 
-    def restore(self, variable: Any, saved: np.ndarray, group: ProcessGroup) -> None:
+    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         variable.assign(saved[group.rank :: group.size].sum(0).astype(variable.dtype.as_numpy_dtype))
 
 
-class _Each(_Parts):
+class _PerRank(_Partial):
     key = "each"
 
-    def restore(self, variable: Any, saved: np.ndarray, group: ProcessGroup) -> None:
-        mine = saved[group.rank] if len(saved) == group.size else saved.mean(0)
-        variable.assign(mine.astype(variable.dtype.as_numpy_dtype))
+    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
+        local = saved[group.rank] if len(saved) == group.size else saved.mean(0)
+        variable.assign(local.astype(variable.dtype.as_numpy_dtype))
 
 
 class Owned(Placement):
-    """One rank has the values, or one of each host, of which `owner` is the first; the others keep none."""
+    """Held by one rank, or by one of each host, of which `owner` is the first; empty on the others."""
 
     def __init__(self, owner: int, *, is_mine: bool) -> None:
         self._owner = owner
         self.is_whole = is_mine  # whether this rank has all values
 
-    def save(self, variable: Any, group: Any) -> np.ndarray:
+    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
         shape = tuple(variable.shape)
-        group.barrier(lambda: f"save what rank {self._owner} keeps for a weight of {shape}; within `fit`, all ranks must save")
-        has_it = group.rank == self._owner
-        value = first_copy(variable).numpy() if has_it else np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
+        group.barrier(lambda: f"save rank {self._owner}'s state for a weight of {shape}; within `fit`, all ranks must save")
+        is_owner = group.rank == self._owner
+        value = first_copy(variable).numpy() if is_owner else np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
         return np.asarray(group.broadcast_array(value, self._owner))
 
-    def restore(self, variable: Any, saved: np.ndarray, group: ProcessGroup) -> None:
+    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         if self.is_whole:
             variable.assign(saved)
 
 
 class OwnRows(Owned):
-    """Each rank has some of the rows; those of the holders, one after the other, are all."""
+    """Split by rows over `holders`, in their order."""
 
     def __init__(self, rows: slice, holders: Sequence[int]) -> None:
         self._rows, self._holders, self.is_whole = rows, holders, False
 
-    def save(self, variable: Any, group: Any) -> np.ndarray:
-        group.barrier(
-            lambda: f"save rows that each rank keeps for a weight of {tuple(variable.shape)}; within `fit`, all ranks must save"
-        )
+    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
+        group.barrier(lambda: f"save the shards for a weight of {tuple(variable.shape)}; within `fit`, all ranks must save")
         return np.concatenate([group.broadcast_rows(first_copy(variable).numpy(), holder) for holder in self._holders])
 
-    def restore(self, variable: Any, saved: np.ndarray, group: ProcessGroup) -> None:
+    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         for copy in copies(variable):
             fill(copy, saved[self._rows])
 
 
-REPLICATED = Placement()
-"""All ranks have the same values: weights, and most of what optimizers keep."""
-ACCUMULATED = Placement()
-"""Each rank has its own until the next update, when all begin anew: gradients that are added up. Nothing is saved in between."""
-PARTIAL = _Parts()
-"""Each rank has its own, and their sum is what counts: what `DGC` has not sent. Fewer ranks go on with the sums of several."""
-PER_RANK = _Each()
-"""Each rank has its own, of which any would do: what optimizers keep while ranks step apart. Other ranks go on with the mean."""
+REPLICATED = Placement()  # equal on all ranks: weights, and most optimizer state
+ACCUMULATED = Placement()  # accumulated gradients, which differ by rank until the next update; never saved in between
+PARTIAL = _Partial()  # the sum over ranks counts, as for the residuals of `DGC`; fewer ranks resume with partial sums
+PER_RANK = _PerRank()  # any rank's would do, as for optimizer state in local steps; another number of ranks resumes with the mean
 
 
 def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
-    """How the values of a variable were spread when a checkpoint was written, and their name there."""
+    """The key of a variable in a checkpoint, and its placement when it was saved."""
     return next((f"{kind.key}{index}", kind) for kind in (REPLICATED, PARTIAL, PER_RANK) if f"{kind.key}{index}" in keys)
 
 
-def placement_of(variable: Any) -> Placement:
-    """How a variable's values are spread; `REPLICATED` unless `own` said otherwise."""
+def placement_of(variable: tf.Variable) -> Placement:
+    """A variable's placement; `REPLICATED` unless `set_placement` has changed it."""
     return getattr(variable, "tfdist_placement", REPLICATED)
 
 
-def set_placement(variables: list[Any], ownership: Placement) -> None:
+def set_placement(variables: list[tf.Variable], placement: Placement) -> None:
+    """Sets the placement of variables."""
     for variable in variables:
-        variable.tfdist_placement = ownership
+        variable.tfdist_placement = placement

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 
 class TrainingPosition(NamedTuple):
-    """Where a `fit` is, for another one to go on from."""
+    """The position of a `fit`, from which another one can resume. The field names are checkpoint keys."""
 
     epoch: int
-    step: int  # how many steps of the epoch are over
-    iterators: int  # how often the data were begun to be read before; each time a dataset is shuffled anew
-    read: int  # how many batches have been read since
-    order: Sequence[int] = ()  # of the batches that are being read, where it cannot be drawn again: see `BatchOrder`
+    step: int  # finished steps of the epoch
+    iterators: int  # earlier passes over the data, each of which reshuffles a dataset
+    read: int  # batches read in the current pass
+    order: Sequence[int] = ()  # of the batches in this pass, where it cannot be drawn again; see `BatchOrder`

@@ -1,8 +1,6 @@
-"""Everything that training goes on from, as arrays."""
+"""Saves and loads the variables of a model and its optimizers as arrays."""
 
 from __future__ import annotations
-
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -14,45 +12,46 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import variable_keys
 from tfdist._compat.variables import first_copy, name_and_shape, optimizer_variables, optimizers_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import CheckpointError, UnsupportedError
 from tfdist.state.placement import Owned, PER_RANK, placement_of, saved_by
 
 
-def save_variables(model: Any, group: ProcessGroup) -> dict[str, np.ndarray]:
-    """The values of a model's and its built optimizer's variables; all ranks must call it.
+def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, np.ndarray]:
+    """Gathers the variables of a model and its built optimizers on all ranks; all must call it.
 
-    They are the same on all ranks: "v0", "v1" ... for variables, "own3" with a row for each rank where each has its own;
-    where there are several optimizers, "trained0" ... for what each was built with.
+    The keys are "v0", "v1" ... for replicated variables, "own3" or "each3" for arrays stacked by rank, and, with several
+    optimizers, "trained0" ... for the weights that each was built with.
     """
     several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
     arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in several if hasattr(each, "build")}
     for index, variable in enumerate(training_variables(model)):
-        ownership = placement_of(variable)
-        arrays[f"{ownership.key}{index}"] = ownership.save(variable, group)
+        placement = placement_of(variable)
+        arrays[f"{placement.key}{index}"] = placement.save(variable, group)
     return arrays
 
 
-def is_finite(model: Any) -> bool:
-    """Whether training can go on: no weight that is trained, nor what its optimizer keeps, is NaN or infinite."""
+def is_finite(model: keras.Model) -> bool:
+    """Whether all trainable weights and all optimizer state are finite."""
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
     variables = [first_copy(v) for v in training_variables(model) if id(v) not in constant and v.dtype.is_floating]
     return all(np.isfinite(variable.numpy().astype("float64")).all() for variable in variables)
 
 
-def load_variables(model: Any, arrays: dict[str, np.ndarray], group: ProcessGroup, *, keeps_local_state: bool) -> None:
-    """Gives variables the values that `save_variables` returned, on any number of ranks."""
+def load_variables(model: keras.Model, arrays: dict[str, np.ndarray], group: ProcessGroup, *, keeps_local_state: bool) -> None:
+    """Loads what `save_variables` returned, on any number of ranks."""
     with model.distribute_strategy.scope():
         for number, optimizer in enumerate(optimizers_of(model)):
-            places = arrays.get(f"trained{number}")
-            weights = list(model.trainable_variables) if places is None else [model.weights[index] for index in places]
+            indices = arrays.get(f"trained{number}")
+            weights = list(model.trainable_variables) if indices is None else [model.weights[index] for index in indices]
             for each in nested(optimizer) if weights else ():  # Keras 2's loss scale does not build the one inside it
                 build(each, weights)
     for index, variable in enumerate(training_variables(model)):
-        name, ownership = saved_by(arrays.keys(), index)
+        name, placement = saved_by(arrays.keys(), index)
         saved = with_dtype(arrays[name], variable)
-        if ownership is PER_RANK and not keeps_local_state:
+        if placement is PER_RANK and not keeps_local_state:
             saved = saved.mean(0, keepdims=True)  # from now on ranks exchange in every step
         now = placement_of(variable)
-        (now if isinstance(now, Owned) else ownership).restore(variable, saved, group)
+        (now if isinstance(now, Owned) else placement).restore(variable, saved, group)
 
 
 def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
@@ -63,9 +62,10 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
     if saved.itemsize == tf.bfloat16.size:  # the only one of its size, whatever the variable is now
         return saved.view(tf.bfloat16.as_numpy_dtype).astype(dtype)
     if saved.itemsize != dtype.itemsize or not is_extension_dtype(dtype):
-        raise ValueError(
-            "The checkpoint holds this variable in an 8-bit or 4-bit dtype that it does not name: resume with the dtypes that "
-            f"wrote it. Received: {name_and_shape(variable)} of {dtype}."
+        raise CheckpointError(
+            "The checkpoint holds this variable in an unnamed 8-bit or 4-bit dtype: resume with the dtypes that wrote it.",
+            variable=name_and_shape(variable),
+            dtype=dtype.name,
         )
     return saved.view(dtype)
 
@@ -75,19 +75,19 @@ def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
     return dtype.isbuiltin == 2
 
 
-def signature(model: Any) -> list[str]:
-    """What a checkpoint's variables must be those of."""
+def signature(model: keras.Model) -> list[str]:
+    """The optimizer classes, and the names and shapes of the variables, that a checkpoint must match."""
     names = [type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)]
     return [*names, *(name_and_shape(unwrap(variable)) for variable in _keras_variables(model))]
 
 
-def build_optimizer(model: Any, optimizer: keras.optimizers.Optimizer | None = None) -> None:
-    """Lets the model's optimizer, or one inside it, make its variables; called in the strategy's scope."""
-    if model.trainable_variables:  # else its first step makes them
+def build_optimizer(model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None) -> None:
+    """Builds the model's optimizer, or one inside it; called in the strategy's scope."""
+    if model.trainable_variables:  # else its first step builds it
         build(optimizer or model.optimizer, list(model.trainable_variables))
 
 
-def training_variables(model: Any) -> list[Any]:
+def training_variables(model: keras.Model) -> list[tf.Variable]:
     """The TensorFlow variables of a model and its optimizers, without those of metrics."""
     found = [*map(unwrap, _keras_variables(model))]
     for optimizer in optimizers_of(model):
@@ -96,27 +96,27 @@ def training_variables(model: Any) -> list[Any]:
 
 
 def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """With the learning rate and the loss scale, which Keras 2 does not count among them; on Keras 3 these come twice."""
+    """Its variables, with the learning rate and the loss scale, which Keras 2 does not list; on Keras 3 these come twice."""
     found = optimizer_variables(optimizer)
     found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
     found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
     return found
 
 
-def _trained_by(optimizer: Any, model: Any) -> list[int]:
-    """The places among a model's weights of those that an optimizer was built with, in its order."""
-    places = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
-    if not places.keys() >= set(variable_keys(optimizer)):
-        raise ValueError(
-            "A checkpoint holds a model's weights, and this optimizer trains another variable: make it by `add_weight`, or keep "
-            f"its layer in the model. Received: {type(optimizer).__name__} of {type(model).__name__}."
+def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> list[int]:
+    """The indices in `model.weights` of the weights that an optimizer was built with, in its order."""
+    indices = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
+    if not indices.keys() >= set(variable_keys(optimizer)):
+        raise UnsupportedError(
+            "Cannot save an optimizer that trains a variable outside the model: use `add_weight`, or keep its layer in the model.",
+            optimizer=type(optimizer).__name__,
+            model=type(model).__name__,
         )
-    return [places[key] for key in variable_keys(optimizer)]
+    return [indices[key] for key in variable_keys(optimizer)]
 
 
-def _keras_variables(model: Any) -> list[Any]:
+def _keras_variables(model: keras.Model) -> list[keras.Variable]:
     if not KERAS_3:
         return list(model.weights)
     metrics = {id(variable) for variable in model.metrics_variables}
-    # Those that are no weights are the states of random layers.
-    return [variable for variable in model.variables if id(variable) not in metrics]
+    return [variable for variable in model.variables if id(variable) not in metrics]  # with the seeds of random layers

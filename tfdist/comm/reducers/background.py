@@ -1,4 +1,4 @@
-"""Buckets that a thread of their own sends."""
+"""The background reducer, which overlaps all-reduces with the backward pass."""
 
 import collections
 import concurrent.futures
@@ -17,72 +17,73 @@ from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.packing import Packer, unpack
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 
-_AT_ONCE = 2
+_MAX_IN_FLIGHT = 2
 
 
 class AtOnce:
-    """Sums each array of one dimension, by a function, before the next one begins."""
+    """Adapts a blocking all-reduce of flat arrays to the interface of `PlannedAllReduce`."""
 
     def __init__(self, all_reduce_array: Callable[[np.ndarray], np.ndarray]) -> None:
-        self._sum_array = all_reduce_array
+        self._all_reduce = all_reduce_array
 
-    def begin(self, array: np.ndarray) -> Any:
-        return types.SimpleNamespace(array=self._sum_array(array), left=0)  # as a `Flow` that is through
+    def begin(self, array: np.ndarray) -> types.SimpleNamespace:
+        return types.SimpleNamespace(array=self._all_reduce(array), left=0)  # like a finished `Flow`
 
     def go_on(self) -> None:
-        """Nothing is ever left."""
+        """Does nothing, since `begin` has finished the all-reduce."""
 
 
-_Begun = collections.deque[tuple[Flow, concurrent.futures.Future[np.ndarray]]]
+_InFlight = collections.deque[tuple[Flow | types.SimpleNamespace, concurrent.futures.Future[np.ndarray]]]
 
 
 class BackgroundReducer(BucketReducer):
-    """Sums packed buckets one after the other in one thread, beside the backward pass.
+    """All-reduces packed buckets in order on a thread of its own.
 
     ```
     TensorFlow       pack 0    pack 1    pack 2      ...       wait 0    wait 1    wait 2
     this thread             sum 0 ......... sum 1 ......... sum 2 .........
-    the wire                always busy: the next sum begins while the last messages of the one before are on it
+    the wire                always busy: the next all-reduce starts while the last messages of the previous one are in flight
     ```
 
     TensorFlow has as many threads as cores, and all may be busy with long operations when a bucket is ready; this thread waits for
-    none of them, nor between two buckets. TensorFlow's threads do not wait for it before all buckets are packed. The order of sums
-    is that of the buckets, which the executor lets be packed in one order on all ranks.
+    none of them, nor between two buckets. TensorFlow's threads do not wait for it before all buckets are packed. The executor has
+    the buckets packed, and so all-reduced, in the same order on all ranks.
     """
 
-    def __init__(self, array_sum: PlannedAllReduce | AtOnce) -> None:
-        self._array_sum = array_sum
+    def __init__(self, all_reduce: PlannedAllReduce | AtOnce) -> None:
+        self._all_reduce = all_reduce
         self._packer = Packer()
         self._numbers = itertools.count()
         self._started: dict[int, concurrent.futures.Future[np.ndarray]] = {}
-        self._queue: queue.SimpleQueue[tuple[Any, concurrent.futures.Future[Any]]] = queue.SimpleQueue()
-        # A daemon, unlike those of an executor: a rank that fails must not wait at its exit for one that never comes.
+        self._queue: queue.SimpleQueue[tuple[np.ndarray | None, concurrent.futures.Future[Any]]] = queue.SimpleQueue()
+        # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer that never answers.
         threading.Thread(target=self._work, daemon=True, name="tfdist-send").start()
 
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         number = self._packer.pack_then(self._start, values, tf.int64)
         dtype = values[0][0].dtype
-        total: Any = yield Message(lambda name: tf.numpy_function(self._wait, [number], dtype, name=name), number, begun=True)
+        total = yield Message(lambda name: tf.numpy_function(self._wait, [number], dtype, name=name), number, is_started=True)
         total.set_shape([None])
         return unpack(total, [copies[0] for copies in values])
 
     def begin(self, array: np.ndarray) -> concurrent.futures.Future[np.ndarray]:
-        """Sums an array of one dimension after what was begun before, and may write to it."""
+        """Queues the all-reduce of a flat array, which it may overwrite."""
         future = concurrent.futures.Future[np.ndarray]()
         self._queue.put((array, future))
         return future
 
     def stop(self) -> None:
-        """Waits until nothing is sent any more: what was begun has failed, since a rank is gone, or will not be asked for."""
+        """Waits until nothing is in flight, and discards the results: they have failed with a lost rank, or are not needed."""
         stopped = concurrent.futures.Future[None]()
         self._queue.put((None, stopped))
         stopped.result()
         self._started.clear()
 
-    def reconfigure(self, array_sum: PlannedAllReduce | AtOnce) -> None:
-        """Sums in another way from now on."""
-        self._array_sum = array_sum
+    def reconfigure(self, all_reduce: PlannedAllReduce | AtOnce) -> None:
+        """Uses another all-reduce from now on."""
+        self._all_reduce = all_reduce
 
     def _start(self, packed: np.ndarray) -> np.int64:
         number = next(self._numbers)
@@ -93,38 +94,38 @@ class BackgroundReducer(BucketReducer):
         return self._started.pop(int(number)).result()
 
     def _work(self) -> None:
-        begun: _Begun = collections.deque()
+        in_flight: _InFlight = collections.deque()
         while True:
-            if not begun or (len(begun) < _AT_ONCE and not self._queue.empty()):
-                self._begin_next(begun)
+            if not in_flight or (len(in_flight) < _MAX_IN_FLIGHT and not self._queue.empty()):
+                self._start_next(in_flight)
             else:
-                self._go_on(begun)
+                self._progress(in_flight)
 
-    # Only these know an array, and for a moment: a buffer is free when nobody refers to it, and the next one may be long in coming.
+    # Separate methods, so that no local variable of `_work` holds an array: a buffer is reused only once nothing refers to it.
 
-    def _begin_next(self, begun: _Begun) -> None:
+    def _start_next(self, in_flight: _InFlight) -> None:
         packed, future = self._queue.get()
         if packed is None:
-            while begun:
-                self._go_on(begun)
+            while in_flight:
+                self._progress(in_flight)
             future.set_result(None)
             return
         try:
-            begun.append((self._array_sum.begin(packed), future))
+            in_flight.append((self._all_reduce.begin(packed), future))
         except Exception as error:
             future.set_exception(error)
-        _hand_over(begun)
+        _resolve_finished(in_flight)
 
-    def _go_on(self, begun: _Begun) -> None:
+    def _progress(self, in_flight: _InFlight) -> None:
         try:
-            self._array_sum.go_on()
+            self._all_reduce.go_on()
         except Exception as error:
-            while begun:
-                begun.popleft()[1].set_exception(error)
-        _hand_over(begun)
+            while in_flight:
+                in_flight.popleft()[1].set_exception(error)
+        _resolve_finished(in_flight)
 
 
-def _hand_over(begun: _Begun) -> None:
-    while begun and not begun[0][0].left:
-        done, future = begun.popleft()
+def _resolve_finished(in_flight: _InFlight) -> None:
+    while in_flight and not in_flight[0][0].left:
+        done, future = in_flight.popleft()
         future.set_result(done.array)

@@ -1,4 +1,4 @@
-"""How the tensors of a bucket are summed over ranks."""
+"""The bucket reducer interface."""
 
 import abc
 from collections.abc import Callable, Generator
@@ -7,62 +7,59 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 
 
 class Message(NamedTuple):
-    """What a bucket yields when it wants to communicate.
+    """A collective that a bucket yields to the executor.
 
     Args:
-        send: Communicates, given the name that this message has on all ranks.
-        ready: A tensor that exists when the message can be sent; None if anything else may be prepared before it as well.
-        begun: Whether it is on its way already, and `send` does no more than wait for the answer.
-        in_order: Whether it must come after all messages before it, whatever the engine needs.
+        send: Runs it, given a name that is equal on all ranks.
+        ready: A tensor that exists once it can be sent; None if later buckets need not wait for it.
+        is_started: Whether it is already in flight, so that `send` only waits for the result.
+        in_order: Whether it must follow all earlier messages, even if the backend needs no order.
     """
 
-    send: Callable[[str], Any]
-    ready: Any = None
-    begun: bool = False
+    send: Callable[[str], object]
+    ready: tf.Tensor | None = None
+    is_started: bool = False
     in_order: bool = False
 
 
-Steps = Generator[Message, Any, list[Any]]
+Steps = Generator[Message, Any, list[tf.Tensor]]
 
 
 class BucketReducer(abc.ABC):
-    """Sums buckets; a member of this family is a way to do so.
+    """An algorithm that all-reduces a bucket of tensors.
 
-    A bucket is summed in steps, so that the executor can keep messages of all ranks in one order, and prepare a bucket, or finish
-    it, while another one is on the wire:
+    It is a generator, so that the executor can order the messages of all ranks, and work on one bucket while another is in flight:
 
     ```
-    steps = bucket_sum.steps(values)       prepares the first message
-    message = next(steps)                  the executor sends it when it is its turn
+    steps = reducer.steps(values)
+    message = next(steps)                  the executor sends it in its turn
     message = steps.send(result)           ... until the generator returns the sums
     ```
 
     Attributes:
-        start_step: The first step in which it is used; before, gradients are summed exactly.
-        sends_little: Whether a bucket's messages are short, however long it is.
+        start_step: The first step in which it is used; earlier gradients are all-reduced exactly.
+        is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of earlier steps.
     """
 
     start_step = 0
-    sends_little = False
+    is_low_rank = False
 
     @abc.abstractmethod
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
-        """Sums values over all ranks.
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
+        """Yields the messages, and returns the sum of each value over all copies of all ranks.
 
         Args:
-            values: For each value, its copies on this process's devices; all of one dtype out of the engine's `sum_dtypes`.
-            state: This bucket's variables, which live from step to step; needed by sums that keep what they do not send.
-
-        Returns:
-            The steps; their result is the sum over all copies of all ranks, for each value.
+            values: Each value's copies on this rank's devices; all of one dtype out of the backend's `sum_dtypes`.
+            state: This bucket's variables, for reducers that keep residuals from step to step.
         """
 
 
-def sum_copies(values: list[list[Any]]) -> list[Any]:
-    """Adds the copies of each value, where the first one is."""
+def sum_copies(values: list[Copies]) -> list[tf.Tensor]:
+    """Adds up the copies of each value, on the device of the first."""
     sums = []
     for copies in values:
         with tf.device(copies[0].device):

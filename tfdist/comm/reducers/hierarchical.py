@@ -1,7 +1,6 @@
-"""Sums inside the hosts first, then across, with compression across."""
+"""The hierarchical all-reduce: within hosts, then across them, optionally compressed."""
 
 from collections.abc import Generator
-from typing import Any
 
 import tensorflow as tf
 
@@ -9,6 +8,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.packing import Packer, unpack
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 from tfdist.compression.base import Compressor
 
 _ALIGNED_ELEMENTS = 16
@@ -20,43 +20,40 @@ class HierarchicalReducer(BucketReducer):
     ```
     k ranks a host, H hosts, p = k * H; a bucket of n elements
     inside    reduce-scatter               float32                        n / k elements are left to each rank
-    across    without a compressor:        the group's all-reduce
+    across    without a compressor:        the subgroup's all-reduce
               with one:  encode H rows, one for each host         row h:  n / p elements
                          all-to-all, decode, add in float32       this rank now has the sum of its n / p elements
                          encode, all-gather, decode               all have the same bytes, and so the same sum
     inside    all-gather                   float32
     ```
 
-    With a compressor each element is rounded twice, whatever the number of ranks. If the compressor keeps its error, this rank
-    keeps that of its H rows and that of the sum of its part, and adds them in the next step.
-
-    Args:
-        inside: The ranks of this host.
-        across: The ranks with this one's place on each host.
-        compressor: What makes messages across hosts smaller; None for the plain sum. Defaults to `None`.
+    With a compressor each element is rounded twice, whatever the number of ranks. With error feedback a rank keeps the residuals
+    of its H rows and of its summed shard. `inside` is the ranks of this host; `across` is those with this local rank on each host.
     """
 
     def __init__(self, inside: Subgroup, across: Subgroup, compressor: Compressor | None = None) -> None:
         self._inside, self._across, self._compressor = inside, across, compressor
         self._packer = Packer(inside.size * across.size * _ALIGNED_ELEMENTS)
 
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
-        packed = part = self._packer.pack(values)
-        length = packed.shape[0]
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
+        packed = shard = self._packer.pack(values)
         if self._inside.size > 1:
-            part = yield Message(lambda name: self._inside.reduce_scatter(packed, name), packed)
+            shard = yield Message(lambda name: self._inside.reduce_scatter(packed, name), packed)
         if self._compressor is None:
-            part = yield Message(lambda name: self._across.all_reduce(part, name), part)
+            shard = yield Message(lambda name: self._across.all_reduce(shard, name), shard)
         else:
-            part = yield from self._sum_compressed(self._compressor, part, length // self._inside.size, state or ReducerState())
+            length = packed.shape[0] // self._inside.size
+            shard = yield from self._all_reduce_compressed(self._compressor, shard, length, state or ReducerState())
         if self._inside.size > 1:
-            part = yield Message(lambda name: self._inside.all_gather(part, name))
-        return unpack(part, [copies[0] for copies in values])
+            shard = yield Message(lambda name: self._inside.all_gather(shard, name))
+        return unpack(shard, [copies[0] for copies in values])
 
-    def _sum_compressed(self, compressor: Compressor, part: Any, length: int, state: ReducerState) -> Generator[Message, Any, Any]:
+    def _all_reduce_compressed(
+        self, compressor: Compressor, shard: tf.Tensor, length: int, state: ReducerState
+    ) -> Generator[Message, tf.Tensor, tf.Tensor]:
         hosts, ranks = self._across.size, self._across.size * self._inside.size
         row = length // hosts
-        rows = tf.reshape(part, [hosts, row])
+        rows = tf.reshape(shard, [hosts, row])
         if compressor.divide_first:
             rows = rows / ranks
         wire = self._encode(compressor, rows, state, "rows", [hosts, row])
@@ -67,13 +64,12 @@ class HierarchicalReducer(BucketReducer):
         whole = tf.reshape(compressor.decode(tf.reshape(gathered, [hosts, -1]), row), [length])
         return whole * ranks if compressor.divide_first else whole
 
-    def _encode(self, compressor: Compressor, x: Any, state: ReducerState, name: str, shape: list[int]) -> Any:
+    def _encode(self, compressor: Compressor, x: tf.Tensor, state: ReducerState, name: str, shape: list[int]) -> tf.Tensor:
         if not compressor.keeps_error:
             return compressor.encode(x)
-        rest = state.variable(name, lambda: tf.zeros(shape), is_rest=True)
-        x = x + rest
+        residual = state.variable(name, lambda: tf.zeros(shape), is_residual=True)
+        x = x + residual
         wire = compressor.encode(x)
         error = x - compressor.decode(wire, shape[1])
-        # What is infinite or NaN was sent as such; there is nothing left of it.
-        rest.assign(tf.where(tf.math.is_finite(error), error, 0.0))
+        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))  # infinity and NaN were sent as such
         return wire

@@ -1,17 +1,17 @@
-"""Sums of which only a few directions are sent."""
+"""The low-rank all-reduce of PowerSGD."""
 
 import functools
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 from tfdist.compression.power_sgd import PowerSGD
 
 
 class LowRankReducer(BucketReducer):
-    """Sums by `PowerSGD`; `exact` sums both messages.
+    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`.
 
     ```
     gradients of a bucket   matrices            others
@@ -20,13 +20,13 @@ class LowRankReducer(BucketReducer):
     ```
     """
 
-    sends_little = True
+    is_low_rank = True
 
     def __init__(self, settings: PowerSGD, exact: BucketReducer) -> None:
         self._settings, self._exact = settings, exact
         self.start_step = settings.start_step
 
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         state, matrices = state or ReducerState(), dict[int, _Matrix]()
         for index, copies in enumerate(values):
             shape = self._settings.matrix_shape(copies[0].shape)
@@ -37,7 +37,7 @@ class LowRankReducer(BucketReducer):
         others = iter(sum_copies([copies for index, copies in enumerate(values) if index not in matrices]))
         sent = [matrices[index].project() if index in matrices else next(others) for index in range(len(values))]
         sums = yield from self._exact.steps([[tensor] for tensor in sent])
-        own = [matrix.look_back(sums[index]) for index, matrix in matrices.items()]
+        own = [matrix.project_back(sums[index]) for index, matrix in matrices.items()]
         found = yield from self._exact.steps([[product] for product in own])
         for (index, matrix), product in zip(matrices.items(), found, strict=True):
             sums[index] = matrix.finish(product)
@@ -45,60 +45,60 @@ class LowRankReducer(BucketReducer):
 
 
 class _Matrix:
-    """A gradient on its way through one step of the power method.
+    """One gradient in one step of the power method.
 
     ```
-    kept        M, P and M' P of the step before: what is left of it is M - P (M' P)'
-    this step   M = that + g, in one pass over as many numbers as the gradient has
+    state       M, P and M' P of the previous step, whose residual is M - P (M' P)'
+    this step   M = residual + g, in one pass over as many numbers as the gradient has
     ```
     """
 
-    def __init__(self, settings: PowerSGD, copies: list[Any], shape: tuple[int, int], state: ReducerState) -> None:
+    def __init__(self, settings: PowerSGD, copies: Copies, shape: tuple[int, int], state: ReducerState) -> None:
         self._settings, self._copies, self._shape = settings, copies, shape
         self._device = copies[0].device or "CPU:0"  # of a matrix on a GPU, only the messages leave it
         self._variable = functools.partial(state.variable, device=self._device)
-        self._before: list[Any] = []
+        self._residual: list[tf.Variable] = []
 
-    def project(self) -> Any:
+    def project(self) -> tf.Tensor:
         """M Q."""
         with tf.device(self._device):
             parts = [tf.reshape(copy, self._shape) for copy in self._copies]
             if self._settings.error_feedback:
                 (rows, columns), rank = self._shape, self._settings.rank
-                self._before = [
-                    self._variable("matrix", lambda: tf.zeros([rows, columns]), is_rest=True),
+                self._residual = [
+                    self._variable("matrix", lambda: tf.zeros([rows, columns]), is_residual=True),
                     self._variable("basis", lambda: tf.zeros([rows, rank])),
-                    self._variable("sent", lambda: tf.zeros([columns, rank]), is_rest=True),
+                    self._variable("sent", lambda: tf.zeros([columns, rank]), is_residual=True),
                 ]
-                matrix, basis, sent = (variable.read_value() for variable in self._before)
+                matrix, basis, sent = (variable.read_value() for variable in self._residual)
                 parts += [matrix, tf.matmul(basis, -sent, transpose_b=True)]
             self._matrix = tf.add_n(parts)
             return self._matrix @ tf.linalg.qr(self._directions())[0]
 
-    def look_back(self, total: Any) -> Any:
+    def project_back(self, total: tf.Tensor) -> tf.Tensor:
         """M' P, given the sum of M Q."""
         with tf.device(self._device):
             self._basis = tf.linalg.qr(total)[0]
             self._own = tf.matmul(self._matrix, self._basis, transpose_a=True)
             return self._own
 
-    def finish(self, product: Any) -> Any:
-        """What is taken for the sum of M, given that of M' P."""
+    def finish(self, product: tf.Tensor) -> tf.Tensor:
+        """The approximate sum of M, given the sum of M' P."""
         with tf.device(self._device):
             is_finite = tf.reduce_all(tf.math.is_finite(product))
-            # What is infinite or NaN was sent as such: nobody takes such a step, and nothing of it is kept.
-            tf.cond(is_finite, lambda: self._keep(product), lambda: tf.zeros([]))
+            # Infinity and NaN were sent as such: all ranks skip such a step, and it leaves no state.
+            tf.cond(is_finite, lambda: self._save_state(product), lambda: tf.zeros([]))
             return tf.reshape(tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape)
 
-    def _keep(self, product: Any) -> Any:
-        for variable, value in zip(self._before, (self._matrix, self._basis, self._own), strict=False):
+    def _save_state(self, product: tf.Tensor) -> tf.Tensor:
+        for variable, value in zip(self._residual, (self._matrix, self._basis, self._own), strict=False):
             variable.assign(value)
         if self._settings.warm_start:
             old = self._directions()
             old.assign(tf.where(tf.reduce_any(product != 0), product, old))
         return tf.zeros([])
 
-    def _directions(self) -> Any:
+    def _directions(self) -> tf.Tensor:
         size = [self._shape[1], self._settings.rank]
         if self._settings.warm_start:
             return self._variable("directions", lambda: tf.random.stateless_normal(size, [0, 0]))

@@ -1,36 +1,36 @@
-"""Sums over the GPUs of all processes, by TensorFlow's own collectives."""
+"""The NCCL all-reduce over the GPUs of all processes, by TensorFlow's collectives."""
 
 import itertools
 import zlib
 from collections.abc import Sequence
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 
 _LARGEST_KEY = 2**31 - 1
 
 
 class NcclReducer(BucketReducer):
-    """Sums a bucket by one call over all GPUs of all processes; NCCL knows how they are connected.
+    """All-reduces a bucket in one call over all GPUs of all processes; NCCL knows their topology.
 
     ```
     each GPU      concatenate its copies of the bucket's values  ->  all-reduce over all GPUs  ->  split
     ```
 
-    Every process has as many devices. `by_host` sums what has no fixed length, or is not on all replicas.
+    All processes have the same number of devices. `by_host` reduces values of unknown shape, or that are not on all replicas.
     """
 
-    _groups = itertools.count(1)
+    _groups = itertools.count(1)  # process-wide, as TensorFlow's group keys are
 
     def __init__(self, devices: Sequence[str], size: int, by_host: BucketReducer) -> None:
         self._devices, self._count, self._by_host = devices, len(devices) * size, by_host
-        self._group = next(self._groups)  # stands for some devices; processes make their strategies in the same order
+        self._group = next(self._groups)  # all processes create their strategies in the same order
 
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         firsts = [copies[0] for copies in values]
         fixed = all(tensor.shape.is_fully_defined() for tensor in firsts)
         if tf.executing_eagerly() or not fixed or len(values[0]) != len(self._devices):
@@ -43,11 +43,11 @@ class NcclReducer(BucketReducer):
         with tf.device(self._devices[0]):
             return split(total, firsts)
 
-    def _all_reduce(self, packed: Sequence[Any], name: str) -> Any:
-        # A key stands for one shape and dtype in all processes.
+    def _all_reduce(self, packed: Sequence[tf.Tensor], name: str) -> tf.Tensor:
+        # A key identifies one shape and dtype in all processes.
         key = zlib.crc32(f"{name} {packed[0].shape} {packed[0].dtype.name}".encode()) % _LARGEST_KEY
         totals = []
-        # The second version of this operation would wait, in a function, for the one before, which waits for it.
+        # CollectiveReduceV2 would deadlock in a function: each would wait for the previous one, which waits for it.
         for device, tensor in zip(self._devices, packed, strict=True):
             with tf.device(device):
                 totals.append(

@@ -1,29 +1,26 @@
-"""Buckets as one array, and back."""
+"""Packs a bucket into one flat array, and unpacks it."""
 
 import functools
 import itertools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
+from tfdist.comm.tensors import Copies
 
 
 class Packer:
-    """Adds the devices' copies of a bucket into one buffer.
+    """Adds the devices' copies of a bucket into one buffer, whose length is a multiple of `multiple`.
 
     ```
     copies  --add-->  buffer of the pool, one value after the other  ...  views, which TensorFlow takes as they are
     ```
 
-    On the host this costs less than to add each value alone: the buffer is warm, and what is in it is not copied again.
-
-    Args:
-        multiple: The length of a buffer is a multiple of this. Defaults to 1.
+    On the host this is faster than adding each value separately: the buffer is warm, and is not copied again.
     """
 
     def __init__(self, multiple: int = 1) -> None:
@@ -32,24 +29,24 @@ class Packer:
         with tf.device("CPU:0"):
             self._no_constant = tf.Variable(0, trainable=False, name="tfdist_no_constant")
 
-    def pack(self, values: list[list[Any]]) -> Any:
-        """Adds the copies of all values into one tensor of one dimension, which may be written to."""
+    def pack(self, values: list[Copies]) -> tf.Tensor:
+        """Adds the copies of all values into one flat tensor, which may be overwritten."""
         packed = self.pack_then(lambda array: array, values, values[0][0].dtype)
         lengths = [copies[0].shape.num_elements() for copies in values]
         packed.set_shape([None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]])
         return packed
 
-    def pack_then(self, function: Callable[[np.ndarray], Any], values: list[list[Any]], dtype: tf.DType) -> Any:
-        """Packs, and calls a function with the array; returns a tensor of what that returns."""
+    def pack_then(self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType) -> tf.Tensor:
+        """Packs, and returns what a function returns for the array, as a tensor of `dtype`."""
         if any("GPU" in copy.device for copy in itertools.chain(*values)):
             # A GPU adds its copies faster than the host gets them.
             values = [[total] for total in sum_copies(values)]
         inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
         pack = functools.partial(self._pack, function, len(values[0]))
-        # Not stateful, since TensorFlow would let it wait for the messages before it; but no constant, since it is written to.
+        # Not stateful, or it would wait for earlier messages; the variable prevents constant folding: the result is overwritten.
         return tf.numpy_function(pack, inputs, dtype, stateful=False, name="tfdist_pack")
 
-    def _pack(self, function: Callable[[np.ndarray], Any], count: int, no_constant: np.ndarray, *arrays: np.ndarray) -> Any:
+    def _pack(self, function: Callable[[np.ndarray], object], count: int, no_constant: np.ndarray, *arrays: np.ndarray) -> object:
         del no_constant
         firsts = arrays[::count]
         offsets = self._offsets([array.size for array in firsts], firsts[0].itemsize)
@@ -65,7 +62,7 @@ class Packer:
         return [*starts, -(-end // self._multiple) * self._multiple]
 
 
-def unpack(total: Any, like: list[Any]) -> list[Any]:
+def unpack(total: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
     """Views of the packed sums, in the shapes of some tensors."""
     shapes = [tuple(tensor.shape) if tensor.shape.is_fully_defined() else None for tensor in like]
     unknown = [tf.shape(tensor) for tensor, shape in zip(like, shapes, strict=True) if shape is None]
@@ -83,13 +80,13 @@ def unpack(total: Any, like: list[Any]) -> list[Any]:
     return views
 
 
-def join(tensors: Sequence[Any]) -> Any:
-    """Tensors of one dtype as one of one dimension, where they are: for what is short, or must not come to the host."""
+def join(tensors: Sequence[tf.Tensor]) -> tf.Tensor:
+    """Concatenates tensors of one dtype on their device: for small tensors, and those that must not be copied to the host."""
     return tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0)
 
 
-def split(total: Any, like: Sequence[Any]) -> list[Any]:
-    """What was joined, in the shapes of some tensors."""
+def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+    """Undoes `join`, given tensors of the original shapes."""
     parts = tf.split(total, [tensor.shape.num_elements() for tensor in like])
     return [tf.reshape(part, tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
@@ -98,8 +95,7 @@ def _add_up(copies: Sequence[np.ndarray], out: np.ndarray) -> None:
     if len(copies) == 1:
         out[...] = copies[0]
         return
-    # Infinities and NaNs are the user's to see in the sum.
-    with np.errstate(all="ignore"):
+    with np.errstate(all="ignore"):  # the user sees infinity and NaN in the sum
         np.add(copies[0], copies[1], out=out)
         for copy in copies[2:]:
             np.add(out, copy, out=out)

@@ -1,21 +1,21 @@
-"""What sums keep from step to step."""
+"""The state that reducers keep from step to step, such as residuals."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
 
 class _Variable(NamedTuple):
-    value: Any
-    is_rest: bool
+    value: tf.Variable
+    is_residual: bool
 
 
 class ReducerState:
-    """Variables that belong to sums, by name; `within` gives those of one of several sums."""
+    """Named variables of reducers, in nested scopes."""
 
     def __init__(self, parent: ReducerState | None = None, name: str = "") -> None:
         self._name = name
@@ -23,45 +23,42 @@ class ReducerState:
         self._saved: dict[str, np.ndarray] = {} if parent is None else parent._saved
 
     def within(self, name: str) -> ReducerState:
-        """Those of one sum, which belong to all of them too."""
+        """A nested scope, whose variables also belong to this one."""
         return ReducerState(self, f"{self._name}{name}/")
 
-    def variable(self, name: str, make: Callable[[], Any], *, is_rest: bool = False, device: str = "CPU:0") -> Any:
-        """A variable, which begins with what was restored, or else with what `make` returns.
+    def variable(
+        self, name: str, initializer: Callable[[], tf.Tensor], *, is_residual: bool = False, device: str = "CPU:0"
+    ) -> tf.Variable:
+        """Gets a variable, or creates it with its restored value or else that of `initializer`.
 
-        Args:
-            name: Its name.
-            make: Makes the first value.
-            is_rest: Whether it is what this rank has not sent: each rank has its own, and their sum counts. Defaults to `False`: it
-                is the same on all ranks.
-            device: Where it is. Defaults to "CPU:0".
+        A residual is what this rank has not sent: it differs by rank, and the sum counts. Other variables are equal on all ranks.
         """
         name = f"{self._name}{name}"
         if name not in self.variables:
             with tf.init_scope(), tf.device(device):
-                first, saved = make(), self._saved.pop(name, None)
-                if saved is not None and saved.shape == tuple(first.shape):  # of parts for other hosts nothing is left
-                    first = saved
-                variable = tf.Variable(first, trainable=False, name="tfdist_reducer_state")
-            self.variables[name] = _Variable(variable, is_rest)
+                initial, saved = initializer(), self._saved.pop(name, None)
+                if saved is not None and saved.shape == tuple(initial.shape):  # shards for another number of hosts are dropped
+                    initial = saved
+                variable = tf.Variable(initial, trainable=False, name="tfdist_reducer_state")
+            self.variables[name] = _Variable(variable, is_residual)
         return self.variables[name].value
 
-    def rescale(self, factor: Any) -> None:
-        """Multiplies what was not sent, unless by 1; it is in the units of the gradients."""
-        rests = [value for name, (value, is_rest) in self.variables.items() if is_rest and name.startswith(self._name)]
+    def rescale(self, factor: float | tf.Tensor) -> None:
+        """Multiplies the residuals, which are in the units of the gradients; a factor of 1 costs nothing."""
+        residuals = [value for name, (value, is_residual) in self.variables.items() if is_residual and name.startswith(self._name)]
 
-        def multiply() -> Any:
-            for value in rests:
+        def multiply() -> tf.Tensor:
+            for value in residuals:
                 value.assign(tf.math.multiply_no_nan(value.read_value(), tf.cast(factor, value.dtype)))  # 0 forgets NaN, too
             return tf.zeros([])
 
-        if rests:
+        if residuals:
             tf.cond(tf.equal(factor, 1.0), lambda: tf.zeros([]), multiply)
 
     def restore(self, values: dict[str, np.ndarray]) -> None:
-        """Goes on from saved values, also of variables that are not made yet."""
+        """Loads saved values, also for variables that do not exist yet; the others are zeroed."""
         self._saved.update(values)
         for name, (variable, _) in self.variables.items():
             saved = self._saved.pop(name, None)
-            has_fitting = saved is not None and saved.shape == tuple(variable.shape)
-            variable.assign(saved if has_fitting else tf.zeros_like(variable))
+            fits = saved is not None and saved.shape == tuple(variable.shape)
+            variable.assign(saved if fits else tf.zeros_like(variable))

@@ -1,4 +1,4 @@
-"""Which way of summing a bucket fits an engine, a topology and what the user wants."""
+"""Selects the bucket reducer for a backend, a topology and the user's options."""
 
 import logging
 from collections.abc import Sequence
@@ -18,6 +18,7 @@ from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.compression import COMPRESSORS, PowerSGD
+from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import names_for, PLANS
 from tfdist.plans.choice import choose
 from tfdist.plans.cost import Network
@@ -29,13 +30,15 @@ ALGORITHMS = ("auto", "engine", *PLANS)
 
 
 def create_reducer(communicator: Communicator, topology: Topology, algorithm: str, on_gpus: bool) -> BucketReducer:
-    """The exact sum, by one of `ALGORITHMS`.
-
-    Raises:
-        ValueError: If the engine, or the topology, has no such algorithm.
-    """
-    _check(communicator.backend, topology, algorithm)
+    """The exact reducer for one of `ALGORITHMS`; an `InvalidArgumentError` if the backend or the topology lacks it."""
     backend = communicator.backend
+    planned = [name for name in names_for(topology.groups) if backend.transport is not None or name == "hierarchical"]
+    if topology.size > 1 and algorithm not in ("auto", "engine", *planned):
+        raise InvalidArgumentError(
+            f"The backend {backend.name!r} on {topology} supports {['auto', 'engine', *planned]}; other algorithms need "
+            "communicator='mpi' or 'tcp', and 'hierarchical' needs the same number of processes on each host.",
+            algorithm=algorithm,
+        )
     if backend.transport is not None and algorithm != "engine":
         return BackgroundReducer(Planner(communicator, algorithm).all_reduce_for(topology))
     is_nested = backend.has_subgroups and 1 < topology.num_hosts < topology.size and topology.is_even
@@ -46,24 +49,20 @@ def create_reducer(communicator: Communicator, topology: Topology, algorithm: st
 
 
 class Planner:
-    """Makes sums by plans of ours: by one of `PLANS`, or for "auto" by the fastest.
-
-    Attributes:
-        network: What "auto" goes by; None until it was measured.
-    """
+    """Creates all-reduces that follow one of `PLANS`, or for "auto" the fastest on the measured `network`."""
 
     def __init__(self, communicator: Communicator, algorithm: str) -> None:
         self._communicator, self._algorithm = communicator, algorithm
         self.network: Network | None = None
 
     def all_reduce_for(self, topology: Topology) -> PlannedAllReduce:
-        """The sum over the ranks of a topology, which are those that there are; all must call it."""
+        """The all-reduce over the current ranks, given their topology; all of them must call it."""
         # With two ranks no other plan sends less, or in fewer rounds.
         is_auto, fixed = self._algorithm == "auto" and topology.size > 2, self._algorithm
         if is_auto and self.network is None:
             self.network = measure_network(self._communicator, topology)
             _log.info("Measured %s", self.network)
-        if fixed not in names_for(topology.groups):  # "hierarchical" may fit no more when a rank is gone
+        if fixed not in names_for(topology.groups):  # "hierarchical" may no longer fit after a rank was lost
             fixed = "ring"
 
         def make_plan(length: int, itemsize: int) -> Plan:
@@ -76,41 +75,28 @@ class Planner:
 def create_compressed_reducer(
     backend: Backend, topology: Topology, compression: str | PowerSGD, exact: BucketReducer
 ) -> BucketReducer:
-    """The sum that is compressed between hosts."""
+    """The reducer that compresses between hosts."""
     if isinstance(compression, PowerSGD):
         return LowRankReducer(compression, exact)
     return HierarchicalReducer(*create_subgroups(backend, topology), COMPRESSORS[compression]())
 
 
 def create_owner_reducer(backend: Backend, topology: Topology, groups: Sequence[Sequence[int]]) -> OwnerReducer:
-    """Sums what one rank of each group needs; the groups are all ranks, or those of each host."""
+    """The reducer for sharding within groups, which are all ranks, or those of each host."""
     if len(groups) == 1:
         return OwnerReducer(create_subgroup(backend, groups))
     return OwnerReducer(*create_subgroups(backend, topology))
 
 
 def create_subgroups(backend: Backend, topology: Topology) -> tuple[Subgroup, Subgroup]:
-    """The ranks of this host, and those with this rank's place on each host; uneven hosts count as one rank each."""
+    """The ranks of this host, and those with this local rank on each host; on uneven hosts each rank counts as a host."""
     inside = topology.groups if topology.is_even else [(rank,) for rank in range(topology.size)]
     across = [list(ranks) for ranks in zip(*inside, strict=True)]
     return create_subgroup(backend, inside), create_subgroup(backend, across)
 
 
 def create_subgroup(backend: Backend, groups: Sequence[Sequence[int]]) -> Subgroup:
-    """This rank's group among some that have no rank in common; all ranks must call it."""
+    """This rank's subgroup among disjoint groups; all ranks must call it."""
     if backend.transport is None:
         return backend.group(groups)
     return PlannedSubgroup(backend.transport.among(groups))
-
-
-def _check(backend: Backend, topology: Topology, algorithm: str) -> None:
-    if topology.size == 1:
-        return
-    known = ["auto", "engine", *names_for(topology.groups)]
-    if backend.transport is None:
-        known = [name for name in known if name in ("auto", "engine", "hierarchical")]
-    if algorithm not in known:
-        raise ValueError(
-            f"The engine {backend.name!r} on {topology} can sum by {known}; plans need communicator='mpi' or 'tensorflow', and "
-            f"'hierarchical' the same number of processes on each host. Received: algorithm={algorithm!r}."
-        )

@@ -1,18 +1,17 @@
-"""The engine's all-reduce of what is short."""
-
-from typing import Any
+"""The all-reduce of small buckets, which are bound by latency."""
 
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps, sum_copies
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
 
 
 class SmallReducer(BucketReducer):
-    """Sums a bucket in one message, where each hand-over costs more than the bytes.
+    """All-reduces a bucket in one message, without the hand-overs between threads that would cost more than its bytes.
 
     ```
-    other sums     pack  --thread-->  sum  --thread-->  unpack      hidden by the backward pass of a large model
+    other reducers pack  --thread-->  sum  --thread-->  unpack      hidden by the backward pass of a large model
     this one       join, sum, split                                 there is nothing to hide it
     ```
     """
@@ -20,7 +19,7 @@ class SmallReducer(BucketReducer):
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
-    def steps(self, values: list[list[Any]], state: ReducerState | None = None) -> Steps:
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         tensors = sum_copies(values)
         joined = join(tensors)
         total = yield Message(lambda name: self._backend.all_reduce_small(joined, name), in_order=True)
