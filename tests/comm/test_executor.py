@@ -25,14 +25,14 @@ class Doubling(LocalBackend):
         return [2 * tensor for tensor in tensors]
 
 
-class Meetings:
-    """An agreement that notes who is there at the same time."""
+class FakeCoordinator:
+    """A coordinator that records its barriers, and how many of them overlap."""
 
     def __init__(self, duration_s=0.0):
         self.purposes, self.overlaps, self.ended, self._duration_s = [], 0, 0, duration_s
         self._lock = threading.Lock()
 
-    def barrier(self, purpose, value=0, read=0):
+    def barrier(self, purpose, value=0, fingerprint=0):
         self.overlaps += not self._lock.acquire(blocking=False)
         self.purposes.append(purpose)
         time.sleep(self._duration_s)
@@ -42,16 +42,16 @@ class Meetings:
         return 2 * value
 
 
-def make_executor(communicator, meetings, fusion_bytes=0, packed=False):
-    total = NativeReducer(communicator, packed=packed)
-    return Executor(communicator, meetings, fusion_bytes, total, total)
+def create_executor(backend, coordinator, fusion_bytes=0, packed=False):
+    total = NativeReducer(backend, packed=packed)
+    return Executor(backend, coordinator, fusion_bytes, total, total)
 
 
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize("graph", [False, True])
-def test_sums_in_buckets_and_keeps_dtypes(graph, packed):
-    communicator = Doubling()
-    executor = make_executor(communicator, Meetings(), 16, packed)
+def test_all_reduce_uses_buckets_and_keeps_dtypes(graph, packed):
+    backend = Doubling()
+    executor = create_executor(backend, FakeCoordinator(), 16, packed)
     tensors = [tf.ones(4), tf.ones(2), tf.ones(2, tf.float16), tf.ones(2, tf.bfloat16), tf.ones(1, tf.int32), tf.ones(1, tf.uint8)]
     values = [[tensor, tensor] for tensor in tensors]
     sums = (tf.function(executor.all_reduce) if graph else executor.all_reduce)(values)
@@ -60,10 +60,10 @@ def test_sums_in_buckets_and_keeps_dtypes(graph, packed):
         assert after.shape == before.shape
         np.testing.assert_array_equal(tf.cast(after, tf.float32), 4.0)
     # Halves travel as float32, small integers as int64.
-    dtypes = sorted(dtype for bucket in communicator.buckets for dtype, _ in bucket)
+    dtypes = sorted(dtype for bucket in backend.buckets for dtype, _ in bucket)
     assert set(dtypes) == {"float32", "int32", "int64"}
     if not packed:
-        assert sorted(communicator.buckets) == sorted(
+        assert sorted(backend.buckets) == sorted(
             [[("int64", 1)], [("int32", 1)], [("float32", 2), ("float32", 2)], [("float32", 2)], [("float32", 4)]]
         )
 
@@ -77,13 +77,13 @@ def test_packed_values_that_tensorflow_takes_for_constants_are_not_written_to():
 
             return [tf.numpy_function(double, [tensor], tensor.dtype) for tensor in tensors]
 
-    executor = make_executor(InPlace(), Meetings(), 0, packed=True)
+    executor = create_executor(InPlace(), FakeCoordinator(), 0, packed=True)
     step = tf.function(lambda: executor.all_reduce([[tf.constant([1.0, 2.0]), tf.constant([3.0, 4.0])]])[0])
     assert [step().numpy().tolist() for _ in range(3)] == [[8, 12]] * 3
 
 
 def test_packed_values_of_unknown_shape():
-    executor = make_executor(Doubling(), Meetings(), 2**20, packed=True)
+    executor = create_executor(Doubling(), FakeCoordinator(), 2**20, packed=True)
     signature = [tf.TensorSpec([None, 2], tf.float32), tf.TensorSpec([3], tf.float32)]
     step = tf.function(lambda a, b: executor.all_reduce([[a], [b]]), input_signature=signature)
     for rows in (0, 1, 5):
@@ -93,17 +93,17 @@ def test_packed_values_of_unknown_shape():
 
 
 def test_buckets_take_turns():
-    """A new bucket's first message comes before the second one of the bucket before: one is on the wire, one is worked on."""
+    """A new bucket's first message comes before the second one of the bucket before: one is in flight, one is prepared."""
     sent = []
 
     class TwoMessages(BucketReducer):
-        def steps(self, values, kept=None):
+        def steps(self, values, state=None):
             number = int(values[0][0][0])
             for part in ("first", "second"):
                 yield Message(lambda name, part=part: sent.append((number, part)) or tf.constant(0))
             return [copies[0] for copies in values]
 
-    executor = Executor(Doubling(), Meetings(), 0, TwoMessages(), TwoMessages())
+    executor = Executor(Doubling(), FakeCoordinator(), 0, TwoMessages(), TwoMessages())
     sums = executor.all_reduce([[tf.constant([number])] for number in (0, 1, 2)])
     assert [int(total[0]) for total in sums] == [0, 1, 2]
     assert sent == [(2, "first"), (1, "first"), (2, "second"), (0, "first"), (1, "second"), (0, "second")]
@@ -112,16 +112,16 @@ def test_buckets_take_turns():
 def test_only_large_gradients_of_known_shape_are_compressed():
     chosen = []
 
-    class Noting(NativeReducer):
+    class Recording(NativeReducer):
         def __init__(self, name):
             super().__init__(Doubling(), packed=False)
             self.name = name
 
-        def steps(self, values, kept=None):
-            chosen.append((self.name, kept is None))
-            return super().steps(values, kept)
+        def steps(self, values, state=None):
+            chosen.append((self.name, state is None))
+            return super().steps(values, state)
 
-    executor = Executor(Doubling(), Meetings(), 0, Noting("exact"), Noting("compressed"))
+    executor = Executor(Doubling(), FakeCoordinator(), 0, Recording("exact"), Recording("compressed"))
     large = [tf.ones(5000)]
     executor.all_reduce([large])
     executor.all_reduce([large], ReducerState())
@@ -129,7 +129,7 @@ def test_only_large_gradients_of_known_shape_are_compressed():
     executor.all_reduce([[tf.ones(5000, tf.float64)]], ReducerState())
     assert chosen == [("exact", True), ("compressed", False), ("exact", True), ("exact", True)]
     chosen.clear()
-    together = Executor(Doubling(), Meetings(), 2**20, Noting("exact"), Noting("compressed"))
+    together = Executor(Doubling(), FakeCoordinator(), 2**20, Recording("exact"), Recording("compressed"))
     signature = [tf.TensorSpec([None]), tf.TensorSpec([5000])]
     tf.function(
         lambda *values: together.all_reduce([[value] for value in values], ReducerState()), signature
@@ -137,66 +137,66 @@ def test_only_large_gradients_of_known_shape_are_compressed():
     assert chosen == [("exact", True)]
 
 
-def test_buckets_that_are_on_their_way_are_waited_for_last():
+def test_buckets_in_flight_are_awaited_last():
     events = []
 
-    class Begun(BucketReducer):
-        def steps(self, values, kept=None):
+    class Started(BucketReducer):
+        def steps(self, values, state=None):
             number = int(values[0][0][0])
             events.append(("packed", number))
-            yield Message(lambda name: events.append(("waited for", number)) or tf.constant(0), begun=True)
+            yield Message(lambda name: events.append(("waited for", number)) or tf.constant(0), is_started=True)
             return [copies[0] for copies in values]
 
-    executor = Executor(Doubling(), Meetings(), 0, Begun(), Begun())
+    executor = Executor(Doubling(), FakeCoordinator(), 0, Started(), Started())
     assert [int(total[0]) for total in executor.all_reduce([[tf.constant([number])] for number in (0, 1)])] == [0, 1]
     assert events == [("packed", 1), ("packed", 0), ("waited for", 1), ("waited for", 0)]
 
 
 def test_small_models_have_several_buckets():
-    communicator = Doubling()
-    make_executor(communicator, Meetings(), 2**30).all_reduce([[tf.ones(2**18)] for _ in range(16)])
-    assert [len(bucket) for bucket in communicator.buckets] == [1, *[2] * 7, 1]
+    backend = Doubling()
+    create_executor(backend, FakeCoordinator(), 2**30).all_reduce([[tf.ones(2**18)] for _ in range(16)])
+    assert [len(bucket) for bucket in backend.buckets] == [1, *[2] * 7, 1]
 
 
 def test_one_process_sends_nothing():
-    executor = make_executor(LocalBackend(), Meetings())
+    executor = create_executor(LocalBackend(), FakeCoordinator())
     tensor = tf.ones(3)
     assert executor.all_reduce([[tensor]])[0] is tensor
     assert executor.all_reduce([[tensor, tensor]])[0].numpy().tolist() == [2, 2, 2]
     assert executor.all_gather(tensor) is tensor
 
 
-def test_nothing_is_sent_in_a_graph_before_a_meeting():
-    meetings = Meetings()
-    executor = make_executor(Doubling(), meetings)
+def test_nothing_is_sent_in_a_graph_before_a_barrier():
+    coordinator = FakeCoordinator()
+    executor = create_executor(Doubling(), coordinator)
     assert tf.function(executor.all_reduce)([[tf.ones(2)]])[0].numpy().tolist() == [2, 2]
-    assert meetings.purposes == ["reduce tensors outside of a step"]
+    assert coordinator.purposes == ["reduce tensors outside of a step"]
 
 
-def test_a_message_waits_for_the_end_of_the_meeting():
-    meetings, met_before = Meetings(duration_s=0.2), []
+def test_a_message_waits_for_the_end_of_the_barrier():
+    coordinator, barriers_before = FakeCoordinator(duration_s=0.2), []
 
-    class Noting(Doubling):
+    class Recording(Doubling):
         def all_reduce(self, tensors, name):
             return [self.all_gather(tensor, name) for tensor in tensors]
 
         def all_gather(self, tensor, name):
             # Like Horovod's operations, TensorFlow may run it before what comes first in the program.
-            return tf.numpy_function(self.note, [tensor], tensor.dtype, stateful=False)
+            return tf.numpy_function(self.record, [tensor], tensor.dtype, stateful=False)
 
-        def note(self, array):
-            met_before.append(meetings.ended)
+        def record(self, array):
+            barriers_before.append(coordinator.ended)
             return array
 
-    executor = make_executor(Noting(), meetings)
+    executor = create_executor(Recording(), coordinator)
     tf.function(lambda value: executor.all_reduce([[value]]))(tf.ones(2))
     tf.function(executor.all_gather)(tf.ones(2))
-    assert met_before == [1, 2]
+    assert barriers_before == [1, 2]
 
 
-def test_meetings_keep_their_order_where_tensorflow_would_run_side_by_side():
-    meetings = Meetings(duration_s=0.1)
-    executor = make_executor(Doubling(), meetings)
+def test_barriers_keep_their_order_where_tensorflow_would_run_them_concurrently():
+    coordinator = FakeCoordinator(duration_s=0.1)
+    executor = create_executor(Doubling(), coordinator)
 
     @tf.function
     def two_conditions(flag):
@@ -206,5 +206,5 @@ def test_meetings_keep_their_order_where_tensorflow_would_run_side_by_side():
 
     for _ in range(5):
         assert [int(total) for total in two_conditions(tf.constant(True))] == [2, 4]
-    assert meetings.purposes == ["first", "second"] * 5
-    assert meetings.overlaps == 0
+    assert coordinator.purposes == ["first", "second"] * 5
+    assert coordinator.overlaps == 0

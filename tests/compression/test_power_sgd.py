@@ -2,7 +2,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.errors import refused
 from tfdist.compression import compression_of, config_of, PowerSGD
+from tfdist.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize(
@@ -17,12 +19,12 @@ from tfdist.compression import compression_of, config_of, PowerSGD
         ((1000, 1), 1, None),
     ],
 )
-def test_what_is_compressed(shape, rank, matrix):
+def test_matrix_shape(shape, rank, matrix):
     assert PowerSGD(rank=rank).matrix_shape(shape) == matrix
 
 
 @given(st.lists(st.integers(1, 200), min_size=2, max_size=4), st.integers(1, 8), st.floats(1, 10))
-def test_what_is_compressed_becomes_smaller(shape, rank, min_ratio):
+def test_compressed_matrices_become_smaller(shape, rank, min_ratio):
     matrix = PowerSGD(rank=rank, min_ratio=min_ratio).matrix_shape(shape)
     if matrix is not None:
         rows, columns = matrix
@@ -30,16 +32,9 @@ def test_what_is_compressed_becomes_smaller(shape, rank, min_ratio):
         assert columns == shape[-1]
 
 
-@pytest.mark.parametrize(
-    ("settings", "message"),
-    [
-        ({"rank": 0}, "`rank` must be a number of directions, 1 or more. Received: rank=0"),
-        ({"start_step": -1}, "`start_step` must be"),
-        ({"min_ratio": 0.5}, "`min_ratio` must be"),
-    ],
-)
-def test_settings_that_are_refused(settings, message):
-    with pytest.raises(ValueError, match=message):
+@pytest.mark.parametrize("settings", [{"rank": 0}, {"start_step": -1}, {"min_ratio": 0.5}])
+def test_invalid_settings(settings):
+    with refused(InvalidArgumentError, **settings):
         PowerSGD(**settings)
 
 
@@ -47,5 +42,6 @@ def test_names():
     assert compression_of("powersgd") == PowerSGD()
     assert compression_of(None) == compression_of("none") == "none"
     assert config_of(PowerSGD(rank=3))["rank"] == 3
-    with pytest.raises(ValueError, match=r"'powersgd'\], or a PowerSGD. Received: compression='zip'"):
+    with refused(InvalidArgumentError, compression="zip") as caught:
         compression_of("zip")
+    assert "'powersgd'" in str(caught.value)

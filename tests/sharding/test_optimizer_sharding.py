@@ -1,4 +1,4 @@
-"""Each variable is updated by one rank, which alone keeps what its optimizer needs."""
+"""Each variable is updated by one rank, which alone holds its optimizer state."""
 
 import pathlib
 import shutil
@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled, Stop
 from tests.comm.reducers.test_reducers import place_ranks
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.step.test_training_methods import EMA_FREQUENCY
@@ -17,6 +18,7 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, unwrap
 from tfdist.callbacks import OptimizerRestart, RollbackOnDivergence
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
 from tfdist.optimizers import DGC, GlobalClip, KFAC, LARS
 
 OPTIMIZERS = {
@@ -33,7 +35,7 @@ if keras.__version__ >= "3":
 
 
 class Slots(keras.callbacks.Callback):
-    """Notes how much of all slots this rank has."""
+    """Records this rank's optimizer state as a share of the weights' bytes."""
 
     def on_train_batch_end(self, batch, logs=None):
         pairs = slots_of(getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer))
@@ -43,8 +45,8 @@ class Slots(keras.callbacks.Callback):
 
 def train(optimizer, callbacks=(), fits=2):
     keras.utils.set_random_seed(1)
-    rows = np.random.default_rng(0)
-    x, y = rows.normal(size=(48, 12)).astype("float32"), rows.normal(size=(48, 4)).astype("float32")
+    generator = np.random.default_rng(0)
+    x, y = generator.normal(size=(48, 12)).astype("float32"), generator.normal(size=(48, 4)).astype("float32")
     model = keras.Sequential([keras.Input((12,)), *(keras.layers.Dense(12, "tanh") for _ in range(5)), keras.layers.Dense(4)])
     model.compile(OPTIMIZERS[optimizer](), "mse")
     for _ in range(fits):
@@ -93,7 +95,7 @@ def train_positions(optimizer):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_gradients_of_unknown_shape():
-    for optimizer in ("Adam", "LARS"):  # the table is cut into rows for the first, and has one owner for the second
+    for optimizer in ("Adam", "LARS"):  # the table is split by rows for the first, and has one owner for the second
         expected = once(f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer))
         with HierarchicalStrategy(shard_optimizer=True).scope():
             found = train_positions(optimizer)
@@ -112,7 +114,13 @@ def train_on_batches():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_batches_without_fit():
+def test_train_on_batch_callbacks_and_unknown_state():
+    check_train_on_batch()
+    check_callbacks_that_change_optimizer_state()
+    check_state_of_no_variable_is_refused()
+
+
+def check_train_on_batch():
     expected = once("sharded batches", train_on_batches)
     with HierarchicalStrategy(shard_optimizer=True).scope():
         found = train_on_batches()
@@ -120,8 +128,7 @@ def test_batches_without_fit():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_what_belongs_to_no_variable_is_refused():
+def check_state_of_no_variable_is_refused():
     class Own(keras.optimizers.SGD):
         def build(self, variables):
             super().build(variables)
@@ -130,19 +137,20 @@ def test_what_belongs_to_no_variable_is_refused():
     with HierarchicalStrategy(shard_optimizer=True).scope():
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
         model.compile(Own(0.1), "mse")
-    with pytest.raises(ValueError, match="add_variable_from_reference.*Received: Own, with .*own"):
+    with refused(UnsupportedError, optimizer="Own", variable=...) as caught:
         model.fit(np.ones((8, 4)), np.ones((8, 1)), verbose=0)
+    assert "own" in caught.value.received["variable"]
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_files_hold_what_all_ranks_keep():
+def test_saved_models_hold_the_whole_optimizer_state():
     class Reader(keras.callbacks.Callback):
         """A callback that reads a slot, on one rank."""
 
         def on_epoch_end(self, epoch, logs=None):
             held = [copies(slot)[0].numpy().size > 0 for slot, _ in slots_of(self.model.optimizer)]
             slot, _ = slots_of(self.model.optimizer)[held.index(False)]
-            with pytest.raises(RuntimeError, match="read within `fit`"):
+            with pytest.raises(UsageError, match="`fit`"):
                 slot.numpy()
 
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -154,7 +162,7 @@ def test_files_hold_what_all_ranks_keep():
         found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()], fits=1)
         assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all sums
         OPTIMIZERS["DGC"] = lambda: DGC(0.1)
-        with pytest.raises(ValueError, match="Received: DGC"):
+        with refused(IncompatibleFeaturesError, sharding=True, dgc="DGC"):
             train("DGC")
     saved = keras.saving.load_model(pathlib.Path("model.keras"))
     for mine, theirs in zip([*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)], found, strict=True):
@@ -176,8 +184,7 @@ def test_weights_are_those_of_an_optimizer_that_is_not_sharded():
         model.fit(np.ones((6, 2)), np.ones((6, 64)), batch_size=6, verbose=0)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_callbacks_that_change_what_an_optimizer_keeps():
+def check_callbacks_that_change_optimizer_state():
     x = np.random.default_rng(0).normal(size=(48, 12)).astype("float32")
     x[24:30], found = np.nan, []
     for is_sharded in (False, True):
@@ -204,14 +211,16 @@ def test_half_precision():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
-def test_what_needs_all_slots_on_each_rank_is_refused():
-    with pytest.raises(ValueError, match="Received: {'compression': 'fp16'}"):
+def test_invalid_options_are_refused():
+    with refused(IncompatibleFeaturesError, sharding=True, compression="fp16"):
         HierarchicalStrategy(shard_optimizer=True, compression="fp16")
+    with refused(InvalidArgumentError, shard_optimizer="racks"):
+        HierarchicalStrategy(shard_optimizer="racks")
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_training_goes_on_from_a_checkpoint_on_any_number_of_ranks():
-    """Two processes are stopped in the middle of an epoch; both go on, or one of them alone."""
+def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
+    """Two processes are stopped in the middle of an epoch; both resume, or one of them alone."""
     strategy = HierarchicalStrategy(shard_optimizer=True)
     makes = {"Adam": OPTIMIZERS["Adam"], "KFAC": lambda: KFAC(0.1, factor_update_steps=2, inverse_update_steps=3)}
     for name, optimizer in makes.items():
@@ -224,7 +233,7 @@ def test_training_goes_on_from_a_checkpoint_on_any_number_of_ranks():
             alone, _ = run(f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings)
             for mine, theirs in zip(alone.get_weights(), whole.get_weights(), strict=True):
                 np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=name)
-        strategy.extended.group.barrier(lambda: "go on together")
+        strategy.extended.group.barrier(lambda: "resume together")
         together, _ = run(f"{name} parts", 3, strategy=strategy, **settings)
         assert_same_weights(together, whole)
 
@@ -240,21 +249,21 @@ def train_large(optimizer, callbacks=()):
     found = []
     for is_looked_up in (True, False):
         keras.utils.set_random_seed(1)
-        rows = np.random.default_rng(0)
+        generator = np.random.default_rng(0)
         first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
         # A word once a batch: Keras's own optimizers take each place of one for a gradient of its own.
-        words = np.concatenate([rows.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
-        x = words if is_looked_up else rows.normal(size=(48, 41)).astype("float32")
+        words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
+        x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
         model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])
         model.compile(ELEMENTWISE[optimizer](), "mse")
         for _ in range(2):
-            model.fit(x, rows.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+            model.fit(x, generator.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
         found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
     return found
 
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
-def test_a_large_variable_is_cut_by_rows():
+def test_a_large_variable_is_split_by_rows():
     slots = Slots()
     for optimizer in ELEMENTWISE:
         expected = once(f"large {optimizer}", lambda optimizer=optimizer: train_large(optimizer))
@@ -268,7 +277,7 @@ def test_a_large_variable_is_cut_by_rows():
 
 
 @on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
-def test_each_host_has_owners_of_its_own():
+def test_sharding_within_hosts():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
         strategy = HierarchicalStrategy(shard_optimizer="hosts")

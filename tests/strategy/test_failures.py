@@ -1,4 +1,4 @@
-"""What goes wrong on one rank ends all of them, soon, with an error that says what and where."""
+"""A failure on one rank ends all of them promptly, with an error that says what failed and where."""
 
 import contextlib
 import os
@@ -13,14 +13,16 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tfdist._compat.calls import current_call
+from tfdist.errors import IncompatibleFeaturesError, LaunchError, UnsupportedError
 
 BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 X, Y = np.ones((64, 3), "float32"), np.ones((64, 1), "float32")
 
 
-def make_model(strategy, width=4, activation="relu", l2=None, loss="mse", metrics=(), dtype=None, **kwargs):
+def create_model(strategy, width=4, activation="relu", l2=None, loss="mse", metrics=(), dtype=None, **kwargs):
     with strategy.scope():
         model = keras.Sequential(
             [
@@ -34,7 +36,7 @@ def make_model(strategy, width=4, activation="relu", l2=None, loss="mse", metric
 
 
 @on_ranks(*BOTH)
-def test_ranks_do_not_train_apart():
+def test_undistributed_models_are_refused():
     def plain():
         model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
@@ -46,8 +48,9 @@ def test_ranks_do_not_train_apart():
         of_another = plain()
     for model in (early, plain(), of_another):
         for train in (model.fit, model.train_on_batch):
-            with pytest.raises(RuntimeError, match="started 2 processes, and each would train a Sequential of its own"):
+            with refused(LaunchError, model=model.name) as caught:
                 train(X, Y)
+            assert "2 processes" in str(caught.value)
     model.evaluate(X, Y, verbose=0)
     with tfdist.HierarchicalStrategy(communicator="local").scope():
         on_purpose = plain()
@@ -73,17 +76,22 @@ def test_settings_that_differ_are_named_on_every_rank():
         "validation": ({}, {"validation_data": (X, Y) if odd else None}),
         "callbacks": ({}, {"callbacks": [keras.callbacks.EarlyStopping("loss")] if odd else []}),
     }
-    for word, (model_arguments, fit_arguments) in cases.items():
-        model = make_model(strategy, **model_arguments)
+    for setting, (model_arguments, fit_arguments) in cases.items():
+        model = create_model(strategy, **model_arguments)
         start = time.monotonic()
-        with pytest.raises(tfdist.RankMismatchError, match=rf"Received: .*{word}.* on rank {strategy.size - 1}"):
+        with pytest.raises(tfdist.RankMismatchError, match=rf"Received: .*{setting}.* on rank {strategy.size - 1}"):
             model.fit(X, Y, verbose=0, **fit_arguments)
         assert time.monotonic() - start < 10
-    make_model(strategy).fit(X, Y, verbose=0, callbacks=[keras.callbacks.CSVLogger(os.devnull)] if odd else [])
+    create_model(strategy).fit(X, Y, verbose=0, callbacks=[keras.callbacks.CSVLogger(os.devnull)] if odd else [])
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_numbers_that_keras_puts_into_names_are_no_setting():
+def test_differences_that_are_no_error():
+    check_numbers_that_keras_puts_into_names_are_no_setting()
+    check_weights_that_differ_in_their_last_number_become_those_of_rank_0()
+
+
+def check_numbers_that_keras_puts_into_names_are_no_setting():
     class Scale(keras.layers.Layer):
         def build(self, shape):
             self.factor = self.add_weight(shape=(), initializer="ones")
@@ -102,8 +110,7 @@ def test_numbers_that_keras_puts_into_names_are_no_setting():
     np.testing.assert_allclose(model.get_weights(), [1.2, 0.2], rtol=1e-6)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_weights_that_differ_in_their_last_number_become_those_of_rank_0():
+def check_weights_that_differ_in_their_last_number_become_those_of_rank_0():
     strategy, num_classes = tfdist.HierarchicalStrategy(), 1025  # their bytes are no multiple of 8
     with strategy.scope():
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(num_classes)])
@@ -121,29 +128,27 @@ def test_refusals_with_two_ranks():
     strategy = tfdist.HierarchicalStrategy()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        compiled = make_model(strategy, jit_compile=True)
+        compiled = create_model(strategy, jit_compile=True)
     # Keras 3.16 turns it off itself.
-    refuses = (
-        contextlib.nullcontext() if caught else pytest.raises(ValueError, match="jit_compile=False.*Received: jit_compile=True")
-    )
+    refuses = contextlib.nullcontext() if caught else refused(IncompatibleFeaturesError, xla=True, multi_process=True)
     with refuses:
         compiled.fit(X, Y, verbose=0)
     assert all("jit_compile=True" in str(each.message) for each in caught)
 
     tf.random.set_seed(None)
     unseeded = tf.data.Dataset.from_tensor_slices((X, Y)).shuffle(64).batch(8)
-    with pytest.raises(ValueError, match="shuffled without a seed"):
-        make_model(strategy).fit(unseeded, shuffle=False, verbose=0)
+    with refused(UnsupportedError, seed=None):
+        create_model(strategy).fit(unseeded, shuffle=False, verbose=0)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_an_engine_that_adds_wrongly_is_found_at_the_first_step():
+def test_a_faulty_all_reduce_is_detected_at_the_first_step():
     strategy = tfdist.HierarchicalStrategy(algorithm="engine")
-    engine = strategy.extended.group._executor._backend
-    rightly = engine.all_reduce
-    engine.all_reduce = lambda tensors, name: [2 * total for total in rightly(tensors, name)]
-    with pytest.raises(tfdist.RankMismatchError, match="A known gradient must come out"):
-        make_model(strategy).fit(X, Y, verbose=0)
+    backend = strategy.extended.group._executor._backend
+    all_reduce = backend.all_reduce
+    backend.all_reduce = lambda tensors, name: [2 * total for total in all_reduce(tensors, name)]
+    with refused(tfdist.RankMismatchError, result=..., rank=strategy.rank):
+        create_model(strategy).fit(X, Y, verbose=0)
 
 
 @on_ranks(*BOTH, timeout_s=120)
@@ -167,7 +172,7 @@ def test_saving_on_all_ranks_and_on_one():
             loaded = keras.models.load_model(folder / f"{name}.keras", compile=False)
             for ours, theirs in zip(model.get_weights(), loaded.get_weights(), strict=True):
                 np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-7)
-        strategy._coordinator.barrier("go on")
+        strategy._coordinator.barrier("continue")
 
 
 class Act(keras.callbacks.Callback):
@@ -185,7 +190,7 @@ def fit_and_act(action):
     strategy = tfdist.HierarchicalStrategy()
     callbacks = [keras.callbacks.ModelCheckpoint(os.environ["CHECKPOINT"], save_freq=1)]
     callbacks.append(Act(action if strategy.rank == 1 else None))
-    make_model(strategy).fit(X, Y, batch_size=8, epochs=1000, verbose=0, callbacks=callbacks)
+    create_model(strategy).fit(X, Y, batch_size=8, epochs=1000, verbose=0, callbacks=callbacks)
 
 
 def rank_1_raises():
@@ -213,7 +218,7 @@ def rank_1_stops_training():
 
 def rank_0_evaluates_alone():
     strategy = tfdist.HierarchicalStrategy()
-    model = make_model(strategy)
+    model = create_model(strategy)
     model.fit(X, Y, verbose=0)
     if strategy.is_chief:
         model.evaluate(X, Y, verbose=0)
@@ -258,7 +263,7 @@ def test_a_rank_that_fails_ends_the_others(launcher, function, message, tmp_path
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "tensorflow"))
 def test_what_a_callback_changes_on_rank_0_is_changed_on_all():
     strategy = tfdist.HierarchicalStrategy()
-    model = make_model(strategy)
+    model = create_model(strategy)
     rates, sums = [], []
 
     def change(epoch, logs):

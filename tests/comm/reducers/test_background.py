@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.test_executor import Doubling, Meetings
+from tests.comm.test_executor import Doubling, FakeCoordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.reducers.background import AtOnce, BackgroundReducer
 
@@ -13,12 +13,12 @@ class InOrder(Doubling):
     in_order = True
 
 
-def make_executor(all_reduce_array):
+def create_executor(all_reduce_array):
     total = BackgroundReducer(AtOnce(all_reduce_array))
-    return Executor(InOrder(), Meetings(), 0, total, total)
+    return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
 
-def test_sums_in_one_thread_in_the_order_of_buckets():
+def test_buckets_are_reduced_in_order_on_one_thread():
     seen = []
 
     def double(array):
@@ -26,7 +26,7 @@ def test_sums_in_one_thread_in_the_order_of_buckets():
         array *= 2
         return array
 
-    executor = make_executor(double)
+    executor = create_executor(double)
     step = tf.function(lambda values: executor.all_reduce([[value, value] for value in values]))
     values = [tf.fill([5], float(number)) for number in range(6)]
     for _ in range(3):
@@ -48,7 +48,7 @@ def test_a_bucket_is_sent_while_later_ones_are_computed():
         assert first_sent.wait(60), "the first bucket waits for the last"
         return np.float32(1)
 
-    executor = make_executor(double)
+    executor = create_executor(double)
 
     @tf.function
     def step(unknown):
@@ -62,6 +62,6 @@ def test_an_error_is_raised_where_it_is_waited_for():
     def fail(array):
         raise ValueError(f"no route for {array.size} elements")
 
-    executor = make_executor(fail)
+    executor = create_executor(fail)
     with pytest.raises(tf.errors.InvalidArgumentError, match="no route for 16 elements"):
         tf.function(lambda: executor.all_reduce([[tf.ones([4])]]))()

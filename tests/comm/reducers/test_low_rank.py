@@ -1,4 +1,4 @@
-"""PowerSGD between processes that take themselves for hosts."""
+"""PowerSGD between processes on faked hosts."""
 
 import shutil
 import tempfile
@@ -9,11 +9,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.comm.reducers.test_reducers import kept_of, place_ranks, sum_over_replicas
+from tests.comm.reducers.test_reducers import place_ranks, reducer_state_of, sum_over_replicas
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.comm.process_group import group_of
 from tfdist.compression import PowerSGD
+from tfdist.errors import IncompatibleFeaturesError
 from tfdist.optimizers import DGC
 
 SHAPES = ((3, 5, 8, 40), (7,), (64, 129))
@@ -30,21 +32,21 @@ def some_gradients(strategy, seed=0):
     return [generator.normal(size=(strategy.num_replicas_in_sync, *shape)).astype("float32") for shape in SHAPES]
 
 
-def twin(gradients, settings, steps):
-    """What the ranks take for the sum in each step, and what they have not sent in the end, in NumPy."""
+def reference(gradients, settings, steps):
+    """The approximate sum of each step, and the final residuals, in NumPy."""
     gradients = gradients.reshape(len(gradients), -1, gradients.shape[-1]).astype("float64")
-    size, rest, taken = [gradients.shape[-1], settings.rank], np.zeros_like(gradients), []
+    size, residual, taken = [gradients.shape[-1], settings.rank], np.zeros_like(gradients), []
     directions = tf.random.stateless_normal(size, [0, 0]).numpy()
     for step in range(steps):
         if not settings.warm_start:
             directions = tf.random.stateless_normal(size, [step + 1, 0]).numpy()
-        matrices = gradients + rest
+        matrices = gradients + residual
         basis = np.linalg.qr((matrices @ np.linalg.qr(directions)[0]).sum(0))[0]
         directions = (matrices.transpose(0, 2, 1) @ basis).sum(0)
         taken.append(basis @ directions.T)
         if settings.error_feedback:
-            rest = matrices - basis @ (basis.T @ matrices)
-    return taken, rest
+            residual = matrices - basis @ (basis.T @ matrices)
+    return taken, residual
 
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
@@ -53,23 +55,28 @@ def test_equal_to_numpy():
         strategy = strategy_between_hosts(settings)
         gradients = some_gradients(strategy)
         steps = sum_over_replicas(strategy, [tf.constant(gradient) for gradient in gradients], steps=3)
-        kept = kept_of(strategy)
+        state = reducer_state_of(strategy)
         for index, gradient in enumerate(gradients):
             if gradient.ndim == 2:
                 np.testing.assert_allclose(steps[-1][index], gradient.sum(0), rtol=1e-5, atol=1e-5)
                 continue
-            expected, rest = twin(gradient, settings, steps=3)
+            expected, residual = reference(gradient, settings, steps=3)
             for found, wanted in zip(steps, expected, strict=True):
                 np.testing.assert_allclose(found[index].reshape(wanted.shape), wanted, atol=2e-4)
             if settings.error_feedback:
-                (name,) = (name for name in kept if name.endswith("/matrix") and kept[name].shape == rest.shape[1:])
-                matrix, basis, sent = (kept[name.replace("matrix", part)] for part in ("matrix", "basis", "sent"))
-                owed = group_of(strategy).all_gather_stacked(matrix - basis @ sent.T).sum(0)
-                np.testing.assert_allclose(owed, rest.sum(0), atol=1e-3)
+                (name,) = (name for name in state if name.endswith("/matrix") and state[name].shape == residual.shape[1:])
+                matrix, basis, sent = (state[name.replace("matrix", part)] for part in ("matrix", "basis", "sent"))
+                unsent = group_of(strategy).all_gather_stacked(matrix - basis @ sent.T).sum(0)
+                np.testing.assert_allclose(unsent, residual.sum(0), atol=1e-3)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_few_directions_arrive_whole_and_what_is_infinite_leaves_nothing():
+def test_special_gradients_and_refusals():
+    check_low_rank_and_infinite_gradients()
+    check_incompatible_features()
+
+
+def check_low_rank_and_infinite_gradients():
     strategy = strategy_between_hosts(PowerSGD(rank=2))
     generator = np.random.default_rng(0)
     thin = generator.normal(size=(100, 2)) @ generator.normal(size=(2, 60))
@@ -83,7 +90,7 @@ def test_few_directions_arrive_whole_and_what_is_infinite_leaves_nothing():
     # A small model's matrices go together: each bucket would take two messages.
     strategy = strategy_between_hosts("powersgd")
     sum_over_replicas(strategy, [tf.ones([2, 512, 512])] * 4)
-    assert len({name.partition(" bytes")[0] for name in kept_of(strategy)}) == 1
+    assert len({name.partition(" bytes")[0] for name in reducer_state_of(strategy)}) == 1
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -96,7 +103,7 @@ def test_the_first_steps_are_exact():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_what_is_kept_goes_on_from_a_checkpoint():
+def test_reducer_state_is_resumed_from_a_checkpoint():
     for compression in ("int8", PowerSGD(rank=1)):
         strategy = strategy_between_hosts(compression)
         name = strategy.extended.group.broadcast_bytes(tempfile.mkdtemp().encode()).decode()
@@ -119,12 +126,11 @@ def train(strategy, folder, epochs):
     return model.get_weights()
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_what_does_not_go_with_it():
-    with pytest.raises(ValueError, match="with sync=LocalSGD"):
+def check_incompatible_features():
+    with refused(IncompatibleFeaturesError, sync="LocalSGD", power_sgd=...):
         tfdist.HierarchicalStrategy(compression="powersgd", sync=tfdist.sync.LocalSGD(4))
     with strategy_between_hosts("powersgd").scope():
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
         model.compile(DGC(0.1), "mse")
-    with pytest.raises(ValueError, match="compression=PowerSGD with the optimizer DGC"):
+    with refused(IncompatibleFeaturesError, power_sgd=..., dgc="DGC"):
         model.fit(np.ones((8, 4)), np.ones((8, 1)), verbose=0)

@@ -1,15 +1,16 @@
-"""What sums over GPUs of several processes, on CPUs: TensorFlow's collectives serve both."""
+"""The NCCL reducer, on CPUs: TensorFlow's collectives serve both."""
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist.comm.backends.local import LocalControlPlane
 from tfdist.comm.reducers.nccl import NcclReducer
+from tfdist.errors import UsageError
 from tfdist.strategy import devices as own_devices
 from tfdist.strategy.devices import connect_devices
 
@@ -36,7 +37,7 @@ def _loss():
     return keras.losses.MeanSquaredError()
 
 
-def test_tensorflow_has_begun_to_work():
+def test_devices_cannot_be_connected_after_tensorflow_has_started():
     np.testing.assert_array_equal(tf.constant(1), 1)
-    with pytest.raises(RuntimeError, match="right after the imports, above the first.*Received on rank 0"):
+    with refused(UsageError, rank=0):
         connect_devices(LocalControlPlane(), ["127.0.0.1"])

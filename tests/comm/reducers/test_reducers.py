@@ -1,4 +1,4 @@
-"""Sums between processes: every algorithm and every compressor, on the engines that have them."""
+"""All-reduces between processes: every algorithm and every compressor, on the backends that have them."""
 
 import socket
 import time
@@ -8,10 +8,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tfdist.comm.process_group import group_of
 from tfdist.compression import COMPRESSORS
+from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.plans.algorithms import PLANS
 
@@ -19,7 +21,7 @@ SHAPES = ((300, 40), (7,), (), (64, 129))
 
 
 def place_ranks(monkeypatch, per_host):
-    """Makes each few ranks believe that they are on a host of their own."""
+    """Fakes hosts with `per_host` ranks each."""
     rank = this_rank()
     monkeypatch.setattr(socket, "gethostname", lambda: f"host{rank // per_host}")
 
@@ -45,10 +47,10 @@ def sum_over_replicas(strategy, gradients, steps=1, exactly=False):
     return results
 
 
-def kept_of(strategy):
-    """What compression keeps of these sums."""
-    kept = strategy.extended.runner.compression_state.current(strategy.summed[0])
-    return {name: variable.value.numpy() for name, variable in kept.variables.items()}
+def reducer_state_of(strategy):
+    """The reducer state of `sum_over_replicas`."""
+    state = strategy.extended.runner.compression_state.current(strategy.summed[0])
+    return {name: variable.value.numpy() for name, variable in state.variables.items()}
 
 
 def random_gradients(strategy, scale=1.0):
@@ -97,8 +99,7 @@ def test_compression_between_hosts_with_several_ranks():
             check_sums(strategy, tolerance)
 
 
-@on_ranks(Layout(2, 1, "mpi"))
-def test_nothing_is_compressed_inside_a_host():
+def check_nothing_is_compressed_inside_a_host():
     check_sums(tfdist.HierarchicalStrategy(compression="int8"), 1e-5)
 
 
@@ -114,7 +115,7 @@ def check_special_values(strategy):
     assert sums[0][0, 2] == -np.inf
     assert np.isfinite(sums[0][2:]).all()
     assert np.isfinite(sums[3]).all()
-    # Nothing of it is left for the next step, in what a compressor keeps.
+    # The residuals stay finite.
     (after,) = sum_over_replicas(strategy, gradients)
     assert all(np.isfinite(total).all() for total in after)
 
@@ -122,14 +123,14 @@ def check_special_values(strategy):
 def check_range(strategy):
     """The mean fits into a half, the sum does not (horovod#1699)."""
     large = tf.fill((strategy.num_replicas_in_sync, 300, 40), 4e4)
-    # Of replicas of one process the sum is taken before.
+    # The replicas of one process are summed before compression.
     (sums,) = sum_over_replicas(strategy, [large / strategy.extended._num_replicas_in_sync * strategy.size])
     np.testing.assert_allclose(sums[0], 4e4 * strategy.size, rtol=1e-2)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_int8_does_not_send_is_sent_later():
-    """Sent + kept == gradient + kept before: over many steps, what arrives is what was to be sent."""
+    """Sent + residual == gradient + previous residual, so nothing is lost over many steps."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=1)
         strategy = tfdist.HierarchicalStrategy(compression="int8")
@@ -140,22 +141,23 @@ def test_what_int8_does_not_send_is_sent_later():
     mean_error = np.abs(np.mean([sums[0] for sums in steps], axis=0) - exact).max()
     assert first_error > 1e-3
     assert mean_error < first_error / 10
-    bucket = {name.rpartition("/")[2]: kept for name, kept in kept_of(strategy).items()}
+    bucket = {name.rpartition("/")[2]: state for name, state in reducer_state_of(strategy).items()}
     assert set(bucket) == {"rows", "total"}
     sent = np.sum([sums[0] for sums in steps], axis=0)
-    owed = group_of(strategy).all_gather_stacked(bucket["rows"]).sum(0).ravel()
-    owed = owed + group_of(strategy).all_gather_stacked(bucket["total"]).ravel()
+    unsent = group_of(strategy).all_gather_stacked(bucket["rows"]).sum(0).ravel()
+    unsent = unsent + group_of(strategy).all_gather_stacked(bucket["total"]).ravel()
     # A bucket begins with the last tensor; the first one follows the others, each of which fills a multiple of 16 elements.
     start = sum(-(-int(np.prod(shape)) // 16) * 16 for shape in SHAPES[1:])
-    np.testing.assert_allclose(sent + owed[start : start + exact.size].reshape(exact.shape), 40 * exact, atol=2e-3)
+    np.testing.assert_allclose(sent + unsent[start : start + exact.size].reshape(exact.shape), 40 * exact, atol=2e-3)
 
 
 @on_ranks(Layout(2, 1, "horovod"), Layout(3, 1, "horovod"))
-def test_horovod_by_host():
+def test_algorithms_of_horovod():
     check_sums(tfdist.HierarchicalStrategy(algorithm="hierarchical", fusion_bytes=20_000), 1e-5)
     check_sums(tfdist.HierarchicalStrategy(algorithm="engine"), 1e-5)
-    with pytest.raises(ValueError, match=r"can sum by \['auto', 'engine', 'hierarchical'\].*Received: algorithm='ring'"):
+    with refused(InvalidArgumentError, algorithm="ring") as caught:
         tfdist.HierarchicalStrategy(algorithm="ring")
+    assert "['auto', 'engine', 'hierarchical']" in str(caught.value)
 
 
 @on_ranks(Layout(4, 1, "horovod"))
@@ -166,7 +168,7 @@ def test_horovod_that_the_script_has_started():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
         check_sums(tfdist.HierarchicalStrategy(), 1e-5)
-        with pytest.raises(ValueError, match="Make the strategy before `hvd.init"):
+        with refused(InvalidArgumentError, ranks=...):
             tfdist.HierarchicalStrategy(compression="bf16")
 
 
@@ -191,7 +193,12 @@ def test_buckets_that_are_ready_in_another_order_on_each_rank():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_ranks_that_want_different_things():
+def test_options_on_one_host():
+    check_nothing_is_compressed_inside_a_host()
+    check_different_options_are_refused()
+
+
+def check_different_options_are_refused():
     for setting, values in (("algorithm", ("auto", "ring")), ("fusion_bytes", (1, 2)), ("compression", ("fp16", None))):
         rank = tfdist.HierarchicalStrategy().rank
         with pytest.raises(tfdist.RankMismatchError, match=f"{setting}.* on rank 0.* on rank 1"):

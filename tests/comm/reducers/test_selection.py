@@ -1,13 +1,16 @@
-"""Which sum fits an engine, a topology and the devices; what they do is tested elsewhere."""
+"""Which reducer is selected for a backend, a topology and the devices; the reducers are tested elsewhere."""
 
 import pytest
 
+from tests.errors import refused
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.local import LocalBackend, LocalControlPlane
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
+from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.selection import create_reducer
+from tfdist.errors import InvalidArgumentError
 
 
 class FakeGroup(Subgroup):
@@ -46,15 +49,16 @@ UNEVEN = Topology(("a", "a", "a", "b"), (1,) * 4)
         (NESTED, "hierarchical", True, "grouped"),
     ],
 )
-def test_an_engine_without_messages(topology, algorithm, on_gpus, kind):
+def test_a_backend_without_point_to_point_messages(topology, algorithm, on_gpus, kind):
     found = create_reducer(Communicator(LocalControlPlane(), Backend()), topology, algorithm, on_gpus)
     assert kind == ("grouped" if isinstance(found, HierarchicalReducer) else "unpacked" if found._packer is None else "packed")
 
 
 def test_hierarchical_needs_even_hosts():
-    with pytest.raises(ValueError, match="Received: algorithm='hierarchical'"):
+    with refused(InvalidArgumentError, algorithm="hierarchical"):
         create_reducer(Communicator(LocalControlPlane(), Backend()), UNEVEN, "hierarchical", on_gpus=False)
 
 
-def test_one_process_may_ask_for_what_several_do():
-    create_reducer(Communicator(LocalControlPlane(), LocalBackend()), Topology(("a",), (1,)), "hierarchical", on_gpus=False)
+def test_one_process_accepts_any_algorithm():
+    found = create_reducer(Communicator(LocalControlPlane(), LocalBackend()), Topology(("a",), (1,)), "hierarchical", on_gpus=False)
+    assert isinstance(found, NativeReducer)

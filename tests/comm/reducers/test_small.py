@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.test_executor import Doubling, Meetings
+from tests.comm.test_executor import Doubling, FakeCoordinator
 from tests.harness import Layout, on_ranks
 from tests.training import mlp, some_data
 from tfdist.comm.executor import Executor
@@ -11,48 +11,48 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.small import SmallReducer
 
 
-class Noting(Doubling):
-    """Notes the elements of what is sent in the way of short messages."""
+class Recording(Doubling):
+    """Records the sizes of small all-reduces."""
 
     def __init__(self):
         super().__init__()
-        self.short = []
+        self.small = []
 
     def all_reduce_small(self, tensor, name):
-        self.short.append(tensor.shape.num_elements())
+        self.small.append(tensor.shape.num_elements())
         return 2 * tensor
 
 
 @pytest.fixture
 def backend():
-    return Noting()
+    return Recording()
 
 
-def make_executor(backend, compressed=None):
+def create_executor(backend, compressed=None):
     exact = NativeReducer(backend, packed=False)
-    return Executor(backend, Meetings(), 2**20, exact, compressed or exact, small_reducer=SmallReducer(backend))
+    return Executor(backend, FakeCoordinator(), 2**20, exact, compressed or exact, small_reducer=SmallReducer(backend))
 
 
 @pytest.mark.parametrize("graph", [False, True])
 def test_a_few_numbers_are_one_message(backend, graph):
-    executor = make_executor(backend)
+    executor = create_executor(backend)
     values = [[tf.reshape(tf.range(6.0), [2, 3])] * 2, [tf.constant(1.0)] * 2, [tf.ones([4, 1])] * 2]
     matrix, number, column = (tf.function(executor.all_reduce) if graph else executor.all_reduce)(values)
     np.testing.assert_array_equal(matrix, 4 * np.arange(6).reshape(2, 3))
     assert (float(number), column.numpy().tolist()) == (4, [[4]] * 4)
-    assert (backend.short, backend.buckets) == ([11], [])
+    assert (backend.small, backend.buckets) == ([11], [])
 
 
-def test_what_is_long_or_compressed_is_sent_as_ever(backend):
-    make_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
-    make_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce([[tf.ones(5000)]], ReducerState())
-    assert backend.short == []
-    assert make_executor(backend).is_one_message([[tf.ones(5000)], [tf.ones(1)]])
-    assert not make_executor(backend, compressed=NativeReducer(backend, packed=False)).is_one_message([[tf.ones(1)]])
+def test_large_or_compressed_values_use_the_other_reducers(backend):
+    create_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
+    create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce([[tf.ones(5000)]], ReducerState())
+    assert backend.small == []
+    assert create_executor(backend).fits_one_message([[tf.ones(5000)], [tf.ones(1)]])
+    assert not create_executor(backend, compressed=NativeReducer(backend, packed=False)).fits_one_message([[tf.ones(1)]])
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_step_of_a_small_model_is_a_meeting_and_one_message():
+def test_a_step_of_a_small_model_is_a_barrier_and_one_message():
     import keras
 
     import tfdist

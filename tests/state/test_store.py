@@ -1,0 +1,93 @@
+"""The state store, in one process."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tfdist.step.runner import runner_of
+
+
+class Counter:
+    """A provider with one number of state."""
+
+    has_local_state = False
+
+    def __init__(self, key, count):
+        self.key, self.count = key, count
+
+    def state_dict(self, model):
+        return {self.key: np.array(self.count)}
+
+    def load_state_dict(self, model, state):
+        self.count = int(state.get(self.key, 0))
+
+
+@pytest.fixture
+def strategy():
+    return tfdist.HierarchicalStrategy()
+
+
+@pytest.fixture
+def store(strategy):
+    return runner_of(strategy).state
+
+
+@pytest.fixture
+def model(strategy):
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        model.compile(keras.optimizers.SGD(0.1, momentum=0.9), "mse")
+        model.optimizer.build(model.trainable_variables)
+    return model
+
+
+def test_the_keys_of_providers_are_saved_and_loaded(store, model):
+    before = store.state_dict(model).keys()
+    first, second = Counter("first count", 3), Counter("second count", 5)
+    store.register("first", first)
+    store.register("second", second)
+    state = store.state_dict(model)
+    assert state.keys() - before == {"first count", "second count"}
+    first.count = second.count = -1
+    store.load_state_dict(model, state)
+    assert (first.count, second.count) == (3, 5)
+
+
+def test_a_provider_loads_a_state_that_was_saved_without_it(store, model):
+    state, counter = store.state_dict(model), Counter("count", 3)
+    store.register("counter", counter)
+    store.load_state_dict(model, state)
+    assert counter.count == 0
+
+
+def test_weights_and_random_generators_are_saved_and_loaded(store, model):
+    weights, state = model.get_weights(), store.state_dict(model)
+    drawn = np.random.random()
+    model.set_weights([weight + 1 for weight in weights])
+    store.load_state_dict(model, state)
+    np.testing.assert_equal(model.get_weights(), weights)
+    assert np.random.random() == drawn
+
+
+def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, store):
+    with strategy.scope():
+        inside = tf.Variable([1.0, 2.0])
+    outside, snapshot = tf.Variable(0.0), store.snapshot()
+    for _ in range(2):  # a write after a restore must not reach the snapshot's buffer
+        inside.assign_add([5.0, 5.0])
+        outside.assign_add(1.0)
+        store.restore(snapshot)
+        assert [copy.numpy().tolist() for copy in inside.values] == [[1, 2]] * strategy.num_replicas_in_sync
+    assert outside.numpy() == 2
+
+
+def test_a_snapshot_of_some_variables_leaves_the_others(strategy, store):
+    with strategy.scope():
+        chosen, other = tf.Variable(1.0), tf.Variable(1.0)
+    snapshot = store.snapshot([chosen])
+    chosen.assign(2.0)
+    other.assign(2.0)
+    store.restore(snapshot)
+    assert (chosen.numpy(), other.numpy()) == (1, 2)
