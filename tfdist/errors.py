@@ -19,7 +19,7 @@ class TfdistError(Exception):
 
     ag_pass_through = True  # AutoGraph would replace it by an error of its own
 
-    def __init__(self, message: str, /, **received: object) -> None:
+    def __init__(self, message: str = "", /, **received: object) -> None:
         facts = ", ".join(f"{name}={value!r}" for name, value in received.items())
         super().__init__(f"{message} Received: {facts}." if received else message)
         self.received = received
