@@ -57,7 +57,7 @@ def _join(*shards):
     return np.concatenate(samples) if samples[0].ndim else samples[0]
 
 
-@pytest.fingerprint.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
     make, is_sharded = CHAINS[chain]
     assert plan_sharding(read_chain(make())).is_sharded == is_sharded
