@@ -153,7 +153,7 @@ def tfdist_plain(tf, compression=None, communicator="auto"):
 
 def tfdist_tensorflow(tf):
     set_tf_config()
-    return tfdist_plain(tf, communicator="tensorflow")
+    return tfdist_plain(tf, communicator="tcp")
 
 
 def multiworker(tf):

@@ -31,7 +31,7 @@ import numpy as np
 PLACES = ("forward", "sending", "update", "metric", "callback", "between steps")
 WANTED = {"pause": 1.0, "join": 3.0, "cost": 1.03, "weights": 1e-5}
 FEATURES, WIDTHS, BATCH = 1000, (5000, 4000), 16
-REST_S = 5.0
+COOLDOWN_S = 5.0
 STEPS = 4
 
 
@@ -156,7 +156,7 @@ def launch(folder: str) -> None:
     from tfdist.cli import places, workers
 
     # The next one starts when the others train again: on 2 cores they would wait for its imports.
-    places.Places.note_failure = lambda self, host, now_s: self.rests_until_s.update({host: now_s + REST_S})
+    places.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update({host: now_s + COOLDOWN_S})
     words = [sys.executable, __file__, "--worker", folder]
     sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "3", *words]
     sys.exit(workers.main())

@@ -22,11 +22,11 @@ from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.integration.fit.settings import script_settings
-from tfdist.integration.tensorflow_settings import keep_order_of_arithmetic
+from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
 from tfdist.state import callback_states, checkpoint_file
 from tfdist.state.checkpoint_file import Checkpoint
 from tfdist.state.checkpoint_formats import adapt
-from tfdist.state.metric_state import metric_state, metrics_now, restore_metrics
+from tfdist.state.metric_state import metric_results, metric_state, restore_metrics
 from tfdist.state.position import TrainingPosition
 from tfdist.state.training_state import is_finite, signature, with_dtype
 from tfdist.step.features import pipeline_features
@@ -102,7 +102,7 @@ class CheckpointAndResume(ControlCallback):
         check_compatible(*in_use, {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
         self._begun_at, self._resumed = -1, None
         # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
-        keep_order_of_arithmetic()
+        disable_arithmetic_optimizer()
         self._script, self._last = script_settings(running_fit()), None
         after_others = keras.callbacks.LambdaCallback(on_train_end=lambda logs: self._save_final_weights())
         running_fit().callbacks.callbacks.append(after_others)
@@ -118,7 +118,7 @@ class CheckpointAndResume(ControlCallback):
                 callback_states.restore(fit_callbacks(), self._resumed.about["callbacks"])
         elif epoch % self.every_epochs == 0:
             # Only now have all callbacks finished the previous epoch.
-            self._save(running_fit().epochs.place_between(epoch, has_begun=True))
+            self._save(running_fit().epochs.position_between_epochs(epoch, has_begun=True))
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._resumed is not None:
@@ -128,7 +128,7 @@ class CheckpointAndResume(ControlCallback):
         is_last = batch + 1 >= (self.params.get("steps") or math.inf)
         if is_due and not is_last and batches_of_update(self.model.optimizer)[0] == 0:
             self._saved_step = batch
-            self._save(running_fit().epochs.place_within(self._epoch, batch))
+            self._save(running_fit().epochs.position_within_epoch(self._epoch, batch))
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._resumed is None:
@@ -137,7 +137,7 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed.place.step and not KERAS_3:
             restore_metrics(self.model, self._resumed.arrays["metrics"], self._group())
             if logs is not None:
-                logs.update(metrics_now(self.model))
+                logs.update(metric_results(self.model))
         self._resumed = None
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
@@ -145,7 +145,7 @@ class CheckpointAndResume(ControlCallback):
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved:
-            self._save(running_fit().epochs.place_between(self._ended, has_begun=False))
+            self._save(running_fit().epochs.position_between_epochs(self._ended, has_begun=False))
         _trained[self.directory.resolve()] = weakref.ref(self.model)
         clear_resume_epoch(self.model)
 
@@ -172,7 +172,7 @@ class CheckpointAndResume(ControlCallback):
             )  # fmt: skip
         if is_over and "last0" in checkpoint.arrays:
             self.model.set_weights([with_dtype(checkpoint.arrays[f"last{n}"], each) for n, each in enumerate(self.model.weights)])
-        running_fit().epochs.go_on(self.model, place._replace(epoch=epochs) if is_stopped else place)
+        running_fit().epochs.resume_at(self.model, place._replace(epoch=epochs) if is_stopped else place)
         for logger in _callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would overwrite its file
         self._resumed = checkpoint
@@ -211,7 +211,7 @@ class CheckpointAndResume(ControlCallback):
             )  # fmt: skip
             return
         if not self._has_warned:
-            callback_states.warn_of_others(callbacks)
+            callback_states.warn_of_unsaved_state(callbacks)
         self._has_warned = True
         about = {
             "format": checkpoint_file.FORMAT,
@@ -276,9 +276,9 @@ def describe_resume(
         line += "For more, raise `epochs`; to start over, give another folder."
     else:
         within = f", after step {place.step}" if place.step else ""
-        line = f"Training goes on in epoch {place.epoch + 1} of {epochs}{within}, from {file}."
+        line = f"Training resumes in epoch {place.epoch + 1} of {epochs}{within}, from {file}."
     if changed:
         line += f" Since it was written the script has changed: {'; '.join(changed)}."
     if any("learning_rate" in change for change in changed):
-        line += " The learning rate goes on as it is in the file; a LearningRateScheduler sets another."
+        line += " The learning rate stays as it is in the file; a LearningRateScheduler sets another."
     return line

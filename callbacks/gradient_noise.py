@@ -5,7 +5,7 @@ import tensorflow as tf
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.optimizers.gradient_hook import hook_gradients, owner_of_hook, trace_again, unhook_gradients
+from tfdist.integration.optimizers.gradient_hook import hook_gradients, owner_of_hook, retrace_train_step, unhook_gradients
 
 
 class GradientNoise(ControlCallback):
@@ -55,7 +55,7 @@ class GradientNoise(ControlCallback):
             raise InvalidArgumentError("Give `fit` only one GradientNoise.", duplicate=type(self).__name__)
         unhook_gradients(self.model.optimizer)  # of a fit that was interrupted
         hook_gradients(self.model.optimizer, self._noise, self.params)
-        trace_again(self.model)
+        retrace_train_step(self.model)
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         unhook_gradients(self.model.optimizer)

@@ -9,7 +9,7 @@ from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import UnsupportedError
-from tfdist.integration.optimizers.gradient_hook import trace_again
+from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.runner import runner_of
 
@@ -69,7 +69,7 @@ class NoiseScaleMonitor(ControlCallback):
             )
         elements = sum(int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables)
         self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(elements, self.smoothing)
-        trace_again(self.model)
+        retrace_train_step(self.model)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if batch == 0 and self._meter is not None:

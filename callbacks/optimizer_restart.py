@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tfdist._compat.deprecated import accepts_old_arguments
-from tfdist._compat.optimizers.slots import check_forgetting, forget
+from tfdist._compat.optimizers.slots import check_resettable, reset_moments
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.plateau import Plateau
@@ -75,7 +75,7 @@ class OptimizerRestart(ControlCallback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         if self.slots is None:
-            check_forgetting(self.model.optimizer)
+            check_resettable(self.model.optimizer)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         is_periodic = self.every_epochs and epoch and epoch % self.every_epochs == 0
@@ -96,7 +96,7 @@ class OptimizerRestart(ControlCallback):
 
     def _restart(self, epoch: int) -> None:
         model = self.model
-        reset = forget(model.optimizer, model.distribute_strategy, self.slots, () if self.residuals else ("residual",))
+        reset = reset_moments(model.optimizer, model.distribute_strategy, self.slots, () if self.residuals else ("residual",))
         if self.slots is not None and not reset and int(model.optimizer.iterations.numpy()):
             raise InvalidArgumentError("No variable of the optimizer state matches `slots`.", slots=self.slots)
         if getattr(model.distribute_strategy, "is_chief", True):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.learning_rate import make_mover, rate_variable, velocities
+from tfdist._compat.optimizers.learning_rate import create_rate_setter, rate_variable, velocities
 from tfdist._compat.variables import read_number, write_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.errors import InvalidArgumentError
@@ -126,7 +126,7 @@ class RateProduct:
         self.rate = self._base * math.prod(factors.values())
         before, self._in_velocities = self._in_velocities, corrected
         if before and abs(corrected - before) > _TOLERANCE * before:
-            self._mover = self._mover or make_mover(self._variable, velocities(self._optimizer))
+            self._mover = self._mover or create_rate_setter(self._variable, velocities(self._optimizer))
             self._mover(self.rate, corrected / before)
         else:
             write_number(self._variable, self.rate)

@@ -9,8 +9,8 @@ from tfdist.arguments import check_number
 from tfdist.callbacks._parts.rollback_point import RollbackPoint
 from tfdist.callbacks.rate_factor import RateFactor, RateProduct
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.errors import UnsupportedError
-from tfdist.integration.fit.loop import data_position, go_back
+from tfdist.errors import RollbackLimitError, UnsupportedError
+from tfdist.integration.fit.loop import data_position, rewind
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
@@ -156,16 +156,15 @@ class RollbackOnDivergence(RateFactor):
 
     def _roll_back(self, batch: int, loss: float) -> None:
         if self._good is None or self.rollbacks >= self.max_rollbacks:
-            raise RuntimeError(
-                "Training diverges repeatedly, or from its first batch: check the data, or try a lower learning rate. "
-                f"Received: max_rollbacks={self.max_rollbacks}, loss={loss} in epoch {self._epoch}, batch {batch}, after "
-                f"{self.rollbacks} rollbacks."
-            )
+            raise RollbackLimitError(
+                "Training diverges repeatedly, or from its first batch: check the data, or try a lower learning rate.",
+                max_rollbacks=self.max_rollbacks, loss=loss, epoch=self._epoch, batch=batch, rollbacks=self.rollbacks,
+            )  # fmt: skip
         good, self.rollbacks = self._good, self.rollbacks + 1
         good.values.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
-        is_rewound = go_back(good.position)
+        is_rewound = rewind(good.position)
         self.model.reset_metrics()
         self._first, self._seen, self._mean = batch + 1, 0, 0.0
         self._newest, self._is_new = None, False

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import batches_of_update
-from tfdist._compat.optimizers.learning_rate import rate_now
+from tfdist._compat.optimizers.learning_rate import current_learning_rate
 from tfdist.arguments import local_folder
 from tfdist.callbacks._parts.global_batch import step_batch_size
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
@@ -21,8 +21,9 @@ from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.comm.step_clock import StepClock
+from tfdist.errors import MissingPackageError
 from tfdist.integration.fit.model_methods import patch_model_methods
-from tfdist.integration.optimizers.gradient_hook import trace_again
+from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.integration.optimizers.loss_scale import scale_of
 from tfdist.step.runner import runner_of
 
@@ -89,7 +90,7 @@ class TrainingReport(keras.callbacks.Callback):
         super().__init__()
         patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
-            raise ImportError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'.")
+            raise MissingPackageError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'.")
         self.directory, self.port = local_folder(directory), port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
@@ -106,7 +107,7 @@ class TrainingReport(keras.callbacks.Callback):
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._clock = StepClock()
         group_of(self.model.distribute_strategy).measure_steps(self._clock)
-        trace_again(self.model)
+        retrace_train_step(self.model)
         self._is_first, self._is_told = True, False
         if self._is_chief():
             self._open_endpoint()  # now, so that a port in use fails before the first epoch
@@ -132,7 +133,7 @@ class TrainingReport(keras.callbacks.Callback):
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._end_count()
         numbers = {name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0}
-        rate = {"learning_rate": rate_now(self.model.optimizer)}
+        rate = {"learning_rate": current_learning_rate(self.model.optimizer)}
         row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}
         self._rows.append({"epoch": epoch, **row})
         if self._is_chief():

@@ -65,5 +65,13 @@ class CommunicationError(TfdistError, ConnectionError):
     """Another rank cannot be reached."""
 
 
+class MissingPackageError(TfdistError, ImportError):
+    """A feature needs a package of one of tfdist's extras."""
+
+
+class RollbackLimitError(TfdistError, RuntimeError):
+    """Training still diverges after as many rollbacks as are allowed."""
+
+
 class DivergenceError(TfdistError, ValueError):
     """Training has produced NaN or infinity, and cannot continue."""

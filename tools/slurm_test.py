@@ -96,7 +96,7 @@ def start_again(cluster: "Cluster") -> str:
     cluster.until(lambda: "Restarts=1" in cluster.about(job))
     cluster.start_node(1)
     log = cluster.wait(job)
-    return next(line for line in log.splitlines() if "Training goes on" in line)
+    return next(line for line in log.splitlines() if "Training resumes" in line)
 
 
 class Cluster:

@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 
 import tensorflow as tf
 
+from tfdist.errors import MissingPackageError
+
 _PAGE = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -92,7 +94,7 @@ class Endpoint:
         try:
             import prometheus_client
         except ImportError as error:
-            raise ImportError("`port` needs the Prometheus client: pip install 'tfdist[prometheus]'.") from error
+            raise MissingPackageError("`port` needs the Prometheus client: pip install 'tfdist[prometheus]'.") from error
         if port in _open:
             _open[port].close()
         self._port, self._registry = port, prometheus_client.CollectorRegistry()

@@ -323,14 +323,14 @@ def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
         return [record.getMessage() for record in caplog.records if "epoch" in record.getMessage()]
 
     assert logged(2) == []
-    assert logged(4) == [f"Training goes on in epoch 3 of 4, from {tmp_path}/epoch-000002.tfdist."]
+    assert logged(4) == [f"Training resumes in epoch 3 of 4, from {tmp_path}/epoch-000002.tfdist."]
     assert logged(4) == [
         f"4 of 4 epochs are done, by {tmp_path}/epoch-000004.tfdist. For more, raise `epochs`; to start over, give another folder."
     ]
     assert "Give each `fit` a folder of its own." in caplog.text
     (line,) = logged(5, optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8))
     assert "the script has changed: optimizer.learning_rate was 0.1, is 0.3; " in line
-    assert "optimizer.momentum was 0.9, is 0.8. The learning rate goes on as it is in the file" in line
+    assert "optimizer.momentum was 0.9, is 0.8. The learning rate stays as it is in the file" in line
 
 
 def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):

@@ -9,10 +9,10 @@ from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CosineAnnealing, LearningRateWarmup, RollbackOnDivergence
 from tfdist.callbacks.rollback_on_divergence import Divergence
-from tfdist.errors import InvalidArgumentError, UnsupportedError
+from tfdist.errors import InvalidArgumentError, RollbackLimitError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
-from tfdist.state.callback_states import collect_numbers, restore_numbers
+from tfdist.state.callback_states import collect_replicated, restore_replicated
 
 X, Y = some_data(rows=48)
 
@@ -99,7 +99,7 @@ def test_bad_data_end_training_unless_they_are_skipped():
     broken = X.copy()
     broken[22] = np.nan
     data = tf.data.Dataset.from_tensor_slices((broken, Y)).batch(4)
-    with pytest.raises(RuntimeError, match=r"Received: max_rollbacks=2, loss=nan in epoch 0, batch 9, after 2 rollbacks"):
+    with refused(RollbackLimitError, max_rollbacks=2, epoch=0, batch=9, rollbacks=2):
         fit(RollbackOnDivergence(every_steps=2, skip_batches=False, max_rollbacks=2), data=data)
     model, history = fit(RollbackOnDivergence(every_steps=1, skip_batches=True), data=data, epochs=2)
     assert history["rollbacks"] == [1, 2]
@@ -153,7 +153,7 @@ def test_wrong_arguments_and_divergence():
     for argument, value in (("threshold", 1.0), ("every_steps", 0), ("rate_factor", 0.0), ("rate_factor", 2), ("max_rollbacks", 0)):
         with refused(InvalidArgumentError, **{argument: value}):
             RollbackOnDivergence(**{argument: value})
-    with pytest.raises(RuntimeError, match="batch 0, after 0 rollbacks"):
+    with refused(RollbackLimitError, batch=0, rollbacks=0):
         fit(RollbackOnDivergence(), data=tf.data.Dataset.from_tensor_slices((X * np.nan, Y)).batch(4))
     one = Divergence(2.0)
     assert not any(one.is_reached(loss) for loss in [3.0, 1.0, *[1.0] * 60])
@@ -176,7 +176,7 @@ def test_a_joining_worker_rolls_back_with_the_others():
         for each in there:
             each.on_train_batch_begin(batch)
         if batch == 3:
-            restore_numbers(ranks[1:], collect_numbers(ranks[:1]))
+            restore_replicated(ranks[1:], collect_replicated(ranks[:1]))
         for each in there:
             each.on_train_batch_end(batch, {"loss": 1.0})
         if batch == 3:

@@ -13,7 +13,7 @@ from tfdist.cluster.devices import default_devices, find_devices, known_devices,
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.errors import InvalidArgumentError
-from tfdist.strategy.checks import check_same_kind
+from tfdist.strategy.checks import check_same_device_type
 from tfdist.strategy.devices import find_own_devices
 
 
@@ -79,9 +79,9 @@ def test_gpus_that_each_process_has_for_itself_are_not_shared_again(machine, vis
 
 
 def test_a_rank_without_gpus_is_named():
-    check_same_kind([1, 1])
+    check_same_device_type([1, 1])
     with pytest.raises(ValueError, match=r"GPU.*Received: \D*1\D*$"):
-        check_same_kind([1, 0, 1])
+        check_same_device_type([1, 0, 1])
 
 
 @pytest.mark.parametrize("backend", ["horovod", "mpi"])

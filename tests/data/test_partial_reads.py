@@ -6,7 +6,7 @@ import pytest
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.grain_batches import read_grain
-from tfdist.data.partial_reads import MARK, OwnRows, PARTIAL
+from tfdist.data.partial_reads import FINGERPRINT_KEY, ShardReader, SHARDS_KEY
 
 grain = pytest.importorskip("grain", reason="grain is not installed in this environment")
 
@@ -60,11 +60,11 @@ def test_grain_is_read_in_part(kind, layout):
     topology = Topology(tuple(map(str, range(size))), (num_local,) * size)
     batches = read_grain(PARTIAL_READS[kind](source))
     assert len(batches) == len(expected)
-    ranks = [OwnRows(batches, World(rank, topology)) for rank in range(size)]
+    ranks = [ShardReader(batches, World(rank, topology)) for rank in range(size)]
     for index, whole in enumerate(expected):
         found = [rank[index] for rank in ranks]
-        assert len({int(each[MARK][0]) for each in found}) == 1
-        shards = [found[rank][PARTIAL][local] for rank in range(size) for local in range(num_local)]
+        assert len({int(each[FINGERPRINT_KEY][0]) for each in found}) == 1
+        shards = [found[rank][SHARDS_KEY][local] for rank in range(size) for local in range(num_local)]
         for mine, other in zip(zip(*shards, strict=True), whole, strict=True):
             np.testing.assert_array_equal(np.concatenate(mine), other)
     num_samples = sum(len(labels) for _, labels in expected)

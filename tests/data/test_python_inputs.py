@@ -15,7 +15,7 @@ from tests.training import some_data
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.partial_reads import OwnRows
+from tfdist.data.partial_reads import ShardReader
 from tfdist.errors import UnsupportedError
 
 KERAS_3 = not keras.__version__.startswith("2.")
@@ -96,10 +96,10 @@ def test_rows_must_return_the_requested_slice():
     data = Rows()
     data.rows = lambda index, start, end: (data.x[:BATCH], data.y[:BATCH])
     with refused(UnsupportedError, dataset="Rows", index=0, start=0, stop=8, returned=16):
-        OwnRows(data, World(0, Topology(("a", "b"), (1, 1))))[0]
+        ShardReader(data, World(0, Topology(("a", "b"), (1, 1))))[0]
     data.rows = lambda index, start, end: (data.x[: end - start], data.y[: end - start])
     with refused(UnsupportedError, index=0, start=1, stop=2) as caught:
-        OwnRows(data, World(0, Topology(("a", "b"), (1, 1)))).look()
+        ShardReader(data, World(0, Topology(("a", "b"), (1, 1)))).probe()
     assert "returned" not in caught.value.received
 
 

@@ -49,5 +49,5 @@ def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     place = batches.position()
     expected = [[part.numpy().tolist() for part in numbers.values] for numbers, _ in batches]
     assert expected == [[[4, 5], [6, 7]], [[8, 9], [10, 11]]]
-    batches.go_back(place)
+    batches.seek(place)
     assert [[part.numpy().tolist() for part in numbers.values] for numbers, _ in batches] == expected

@@ -90,7 +90,7 @@ def launch(folder: str, hosts: str) -> int:
     """The launcher, which lets hosts rest shortly."""
     from tfdist.cli import places, workers
 
-    places.REST_S = 0.05
+    places.COOLDOWN_S = 0.05
     where = ["-H", hosts] if hosts else []
     sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "4", *where, sys.executable, __file__, "--train", folder]
     return workers.main()

@@ -38,7 +38,7 @@ def test_horovod_ends_at_once_where_nobody_is_lost():
     for number in range(8):
         backend.all_reduce([tf.ones(10)], "a")
         begun_s = time.monotonic()
-        backend.members.regroup(number, admits=True)
+        backend.members.reconfigure(number, admits=True)
         assert time.monotonic() - begun_s < 8
     control.all_gather_array(np.zeros(1))
 

@@ -14,10 +14,10 @@ RANK = """
 import sys
 import numpy as np
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
-from tfdist.comm.backends.tcp.backend import create_elastic_engine
+from tfdist.comm.backends.tcp.backend import create_elastic_backend
 
 rank, places = int(sys.argv[1]), sys.argv[2].split(",")
-backend = create_elastic_engine(ElasticMesh(rank, places, 20.0))
+backend = create_elastic_backend(ElasticMesh(rank, places, 20.0))
 print("ready", flush=True)
 size = 3
 while size == 3:
@@ -25,7 +25,7 @@ while size == 3:
         size = len(backend.control.all_gather_array(np.ones(1)))
     except ConnectionError:
         try:
-            backend.members.regroup("")
+            backend.members.reconfigure("")
         except SystemExit:
             size = 0
 print(size, flush=True)

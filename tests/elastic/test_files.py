@@ -89,11 +89,11 @@ def test_an_evicted_rank_writes_nothing_when_it_wakes():
         for other in range(rank, 4):
             wait_for(f"{other} is at {rank}")
         if mesh.rank == rank:
-            mesh.note_broken()  # it may have heard that they wait, before they give up
+            mesh.mark_broken()  # it may have heard that they wait, before they give up
             wait_for("done")
         else:
-            mesh._leave_out([rank])  # as after --drop-slow-s, which on a busy machine could hit another one
-            mesh.note_broken()
+            mesh._evict_stragglers([rank])  # as after --drop-slow-s, which on a busy machine could hit another one
+            mesh.mark_broken()
 
     def train():
         in_epoch = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: epoch and lose(epoch - 1))

@@ -6,7 +6,7 @@ import contextlib
 import numpy as np
 import pytest
 
-from tfdist.comm.backends.tcp.backend import create_elastic_engine
+from tfdist.comm.backends.tcp.backend import create_elastic_backend
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
@@ -79,7 +79,7 @@ def run(count, work, joining=0, job=lambda control, rank: StaticJob()):
     def start(rank):
         is_joining = rank >= count
         with contextlib.closing(ElasticMesh(rank, places[: max(count, rank + 1)], 10.0, is_joining=is_joining)) as mesh:
-            backend = create_elastic_engine(mesh)
+            backend = create_elastic_backend(mesh)
             retrier = Retrier(backend.control, backend.members, job(backend.control, rank))
             result = work(rank, mesh, backend.control, retrier)
             if result is not None:
@@ -100,7 +100,7 @@ def test_a_rank_that_is_behind_receives_the_committed_result():
 
             def fail(step=step):
                 if rank == 1 and step == 1:
-                    mesh.note_broken()
+                    mesh.mark_broken()
                     raise ConnectionError
 
             results.append(retrier.run(Step(control, values, fail)))
@@ -130,7 +130,7 @@ def test_a_worker_joins_while_another_rank_is_lost():
             retrier.join()
         else:
             retrier.run(Step(control, values))
-            while not control.all_gather_array(np.array([mesh.guests.answer({})])).any():
+            while not control.all_gather_array(np.array([mesh.join_requests.answer({})])).any():
                 pass
         step = Step(control, values)
         step.allows_join = rank < 2

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tfdist.plans.fragments import count_turns, plan_fragments
+from tfdist.plans.fragments import count_fragment_syncs, plan_fragments
 
 
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=40), st.integers(1, 12))
@@ -16,4 +16,4 @@ def test_each_weight_is_in_one_fragment(sizes, count):
 
 @given(st.integers(1, 60), st.integers(1, 60))
 def test_each_fragment_is_synchronized_once_per_round(every_steps, fragments):
-    assert count_turns(every_steps, every_steps, fragments) == fragments
+    assert count_fragment_syncs(every_steps, every_steps, fragments) == fragments

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tfdist.plans.deal import deal
+from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.owner_buckets import plan_owner_buckets
 
 F, D = "float32", "float64"
@@ -25,7 +25,7 @@ def test_plans(sizes_bytes, dtypes, owners, buckets):
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(2, 5), st.integers(0, 200))
 def test_padding_is_bounded(sizes_bytes, ranks, fusion_bytes):
-    owners = deal(sizes_bytes, ranks)
+    owners = assign_to_ranks(sizes_bytes, ranks)
     buckets = plan_owner_buckets(sizes_bytes, [F] * len(sizes_bytes), owners, fusion_bytes)
     assert sorted(index for bucket in buckets for index in bucket) == list(range(len(sizes_bytes)))
     for bucket in buckets[:-1]:

@@ -14,7 +14,7 @@ from tests.sync.test_local_sgd import some_rows
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
-from tfdist.plans.clients import deal_clients, draw_clients
+from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
 
 BATCH, RATE = 4, 0.05
@@ -45,7 +45,7 @@ def rule(sync, rounds, data):
     """The rule in NumPy, for a mean squared error without a bias; clients use momentum, as does the server."""
     kernel, velocity = np.ones((6, 1)), np.zeros((6, 1))
     for number in range(rounds):
-        chosen = [data[client] for client in draw_clients(len(data), sync.fraction, sync.seed, number)]
+        chosen = [data[client] for client in sample_clients(len(data), sync.fraction, sync.seed, number)]
         change = sum(len(x) * (kernel - _train(kernel, x, y, sync)) for x, y in chosen) / sum(len(x) for x, _ in chosen)
         velocity = 0.5 * velocity + change
         kernel = kernel - velocity
@@ -145,13 +145,13 @@ def check_what_needs_common_steps_is_refused():
 
 
 def test_clients_are_sampled_each_round_and_balanced_by_steps():
-    rounds = [draw_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
+    rounds = [sample_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
     assert all(len(set(drawn)) == 3 for drawn in rounds)
     assert len({client for drawn in rounds for client in drawn}) == 10
-    assert draw_clients(10, 0.01, seed=0, round_number=0) == draw_clients(10, 0.1, seed=0, round_number=0)
-    assert draw_clients(10, 0.3, seed=1, round_number=0) != rounds[0]
-    assert deal_clients({3: 1, 4: 1}, size=3) == [[3], [4], []]
-    assert deal_clients({0: 4, 1: 3, 2: 3, 3: 2}, size=2) == [[0, 3], [1, 2]]
+    assert sample_clients(10, 0.01, seed=0, round_number=0) == sample_clients(10, 0.1, seed=0, round_number=0)
+    assert sample_clients(10, 0.3, seed=1, round_number=0) != rounds[0]
+    assert assign_clients({3: 1, 4: 1}, size=3) == [[3], [4], []]
+    assert assign_clients({0: 4, 1: 3, 2: 3, 3: 2}, size=2) == [[0, 3], [1, 2]]
 
 
 def test_bad_arguments():

@@ -50,7 +50,7 @@ def is_running() -> bool:
     return _running.get() is not None
 
 
-def note_callbacks(callbacks: keras.callbacks.CallbackList) -> None:
+def record_callbacks(callbacks: keras.callbacks.CallbackList) -> None:
     """Gives the running call its list of callbacks: the first that it creates."""
     call = _running.get()
     if call is not None and call.callbacks is None:
@@ -87,7 +87,7 @@ def _find_call() -> Call | None:
     return None
 
 
-def note_epochs(epochs: object) -> None:
+def record_epoch_iterator(epochs: object) -> None:
     """Gives the running call its epoch iterator: the first that it creates, since `fit` creates another one for validation."""
     call = _running.get()
     if call is not None and call.epochs is None:
@@ -117,7 +117,7 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     return continues or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
 
 
-def names_replicas(call: Call | None) -> bool:
+def mentions_replicas(call: Call | None) -> bool:
     """Whether a model's code mentions the number of replicas, or the id of its replica."""
     functions = [function for cls in (user_classes(call.model) if call else ()) for function in vars(cls).values()]
     return bool(_names_in(functions) & _REPLICA_API)

@@ -61,15 +61,15 @@ def all_variables(model: keras.Model) -> list[tf.Variable]:
 
 def training_variables_of(model: keras.Model) -> list[tf.Variable]:
     """The TensorFlow variables of a model and all its optimizers."""
-    return all_variables(model) + [variable for each in more_optimizers(model) for variable in optimizer_variables(each)]
+    return all_variables(model) + [variable for each in extra_optimizers(model) for variable in optimizer_variables(each)]
 
 
 def optimizers_of(model: keras.Model) -> list[keras.optimizers.Optimizer]:
     """All optimizers of a model, the compiled one first."""
-    return [model.optimizer, *more_optimizers(model)]
+    return [model.optimizer, *extra_optimizers(model)]
 
 
-def more_optimizers(model: keras.Model) -> list[keras.optimizers.Optimizer]:
+def extra_optimizers(model: keras.Model) -> list[keras.optimizers.Optimizer]:
     """The optimizers among a model's attributes other than the compiled one, such as the two of a GAN."""
     given = vars(model).values()
     groups = [each.values() if isinstance(each, dict) else each if isinstance(each, list | tuple) else [each] for each in given]
@@ -83,7 +83,7 @@ def optimizer_variables(optimizer: keras.optimizers.Optimizer | None) -> list[tf
     return [unwrap(variable) for variable in (found() if callable(found) else found)]
 
 
-def ops_behind(value: object) -> set[tf.Operation]:
+def upstream_ops(value: object) -> set[tf.Operation]:
     """The graph operations that a value depends on, back to variables, inputs and gradients; none outside of graphs."""
     new, found = {part.op for part in tf.nest.flatten(value, expand_composites=True) if tf.is_symbolic_tensor(part)}, set()
     while new:
@@ -94,7 +94,7 @@ def ops_behind(value: object) -> set[tf.Operation]:
 
 def depends_on_samples(value: object) -> bool:
     """Whether a value of a graph depends on samples or gradients, and not only on variables, constants and noise."""
-    ops = ops_behind(value)
+    ops = upstream_ops(value)
     is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
     return is_given or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
 

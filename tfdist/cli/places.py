@@ -10,28 +10,28 @@ from tfdist.cli.start import Job
 
 _log = logging.getLogger(__name__)
 
-REST_S = 10.0
+COOLDOWN_S = 10.0
 """The cooldown of a host after a worker has failed on it; it doubles with each failure."""
 _TIMEOUT_S = 10.0
 
 
 @dataclasses.dataclass
-class Places:
+class HostPool:
     """The slots, failure counts and cooldowns of the hosts."""
 
     slots: dict[str, int]
     failures: Counter[str] = dataclasses.field(default_factory=Counter)
-    rests_until_s: dict[str, float] = dataclasses.field(default_factory=dict)
+    cooldown_until_s: dict[str, float] = dataclasses.field(default_factory=dict)
 
     def note_failure(self, host: str, now_s: float) -> None:
         """Starts a host's cooldown."""
-        self.rests_until_s[host] = now_s + REST_S * 2 ** self.failures[host]
+        self.cooldown_until_s[host] = now_s + COOLDOWN_S * 2 ** self.failures[host]
         self.failures[host] += 1
 
     def next(self, running: Iterable[str], now_s: float) -> str | None:
         """The available host with the most free slots, or None; `running` has the host of each running worker."""
         used = Counter(running)
-        free = {host: slots - used[host] for host, slots in self.slots.items() if self.rests_until_s.get(host, now_s) <= now_s}
+        free = {host: slots - used[host] for host, slots in self.slots.items() if self.cooldown_until_s.get(host, now_s) <= now_s}
         return max((host for host in free if free[host] > 0), key=lambda host: free[host], default=None)
 
 

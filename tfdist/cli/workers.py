@@ -19,7 +19,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tfdist.cli.places import discover, Places
+from tfdist.cli.places import discover, HostPool
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.start import forwarded_environ, Job
 from tfdist.cluster.launch import FAILED_AFTER, JOINING, KEY, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, PATIENCE, secret, TOO_FEW
@@ -113,7 +113,7 @@ class Workers:
         self._running: dict[subprocess.Popen[bytes], int] = {}
         self._codes: list[int] = []
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
-        self._pool = Places(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
+        self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
 
     def run(self) -> int:

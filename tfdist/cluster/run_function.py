@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from tfdist.cluster.launch import read_launch
-from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, UsageError
+from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, MissingPackageError, UsageError
 
 _FUNCTION_FILE, _RESULT_FILE = "function", "rank-{}"
 _Result = TypeVar("_Result")
@@ -53,7 +53,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     try:
         import cloudpickle
     except ImportError as error:
-        raise ImportError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
+        raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
     if np < 1 or not callable(function):
         raise InvalidArgumentError(
             "`run` needs a callable and 1 rank or more; for a script use `tfdist run`.", np=np, function=function

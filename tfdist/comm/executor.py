@@ -95,7 +95,7 @@ class Executor:
         numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
         total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
         total.set_shape([])
-        graph_notes()["barrier"] = total
+        graph_state()["barrier"] = total
         return total
 
     def fits_one_message(self, values: list[Copies]) -> bool:
@@ -214,7 +214,7 @@ class Executor:
     def _send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
-        barrier, notes = self._graph_barrier(kind), graph_notes()
+        barrier, notes = self._graph_barrier(kind), graph_state()
         number = notes["sent"] = notes.get("sent", 0) + 1
         with tf.control_dependencies([barrier]), _distinct(number):
             if in_order or self._backend.in_order:
@@ -229,9 +229,9 @@ class Executor:
         return result
 
     def _graph_barrier(self, kind: str) -> tf.Tensor:
-        if "barrier" not in graph_notes():
+        if "barrier" not in graph_state():
             self.barrier(lambda: f"{kind} tensors outside of a step", 0)
-        return graph_notes()["barrier"]
+        return graph_state()["barrier"]
 
     def _in_order(self, operation: Callable[[], _Result]) -> _Result:
         with tf.control_dependencies([self._token.read_value()]):
@@ -271,7 +271,7 @@ def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]
         return None, end.value
 
 
-def graph_notes() -> dict[str, Any]:
+def graph_state() -> dict[str, Any]:
     """State about the graph that is being built, which lives as long as the graph.
 
     Branches and loop bodies share that of the enclosing graph: its barrier covers them, and message names stay unique.

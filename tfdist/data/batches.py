@@ -84,7 +84,7 @@ def _has_batch_axis(component: tf.Tensor) -> bool:
     return isinstance(component, tf.Tensor | tf.RaggedTensor) and component.shape.rank != 0
 
 
-def any_rows(spec: tf.TypeSpec) -> tf.TypeSpec:
+def with_unknown_batch_size(spec: tf.TypeSpec) -> tf.TypeSpec:
     """The spec of a dense batch with its batch size unknown; any other spec as it is."""
     is_batch = isinstance(spec, tf.TensorSpec) and spec.shape.rank
     return tf.TensorSpec([None, *spec.shape[1:]], spec.dtype) if is_batch else spec

@@ -13,7 +13,7 @@ from tfdist.cluster.world import World
 from tfdist.data.batches import shard_bounds
 from tfdist.errors import UnsupportedError
 
-MARK, PARTIAL = "tfdist_mark", "tfdist_parts"
+FINGERPRINT_KEY, SHARDS_KEY = "tfdist_mark", "tfdist_parts"
 """The keys of an element: the batch's fingerprint, and the shards of this rank's replicas."""
 _EXTRA_READS = 0.05
 _CONTRACT = "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each rank reads its own shard."
@@ -27,7 +27,7 @@ class PartialBatches(Protocol):
     def rows(self, index: int, start: int, stop: int) -> object: ...
 
 
-class OwnRows:
+class ShardReader:
     """Reads this rank's shards of each batch, and now and then one sample that all ranks read and compare.
 
     ```
@@ -51,9 +51,9 @@ class OwnRows:
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
-        return {MARK: np.array([_fingerprint([index, count, self._origin], compared)]), PARTIAL: shards}
+        return {FINGERPRINT_KEY: np.array([_fingerprint([index, count, self._origin], compared)]), SHARDS_KEY: shards}
 
-    def look(self) -> None:
+    def probe(self) -> None:
         """Reads one sample twice: if it is not augmented at random, whole samples are compared from now on, not only labels."""
         second = self.read(0, 1, 2) if self._batches.num_rows(0) > 1 else None
         if second is None or not _is_same(second, self.read(0, 1, 2)):

@@ -66,7 +66,7 @@ class JoinCallback(keras.callbacks.Callback):
 
     def _resume(self, position: TrainingPosition, validated: int) -> None:
         """Resumes at a position, with the data reshuffled as often as the job's."""
-        self._call.epochs.go_on(self.model, position)
+        self._call.epochs.resume_at(self.model, position)
         replay_iterations(self._call.arguments.get("validation_data"), validated)
 
     def _times_validated(self) -> int:
@@ -81,14 +81,14 @@ class JoinCallback(keras.callbacks.Callback):
         if self._received:
             skip_to(TrainingPosition(**self._received["place"]))
             # These counters tell callbacks not to save or measure now, as the job already has.
-            callback_states.restore_numbers(fit_callbacks(), self._received["numbers"])
+            callback_states.restore_replicated(fit_callbacks(), self._received["numbers"])
 
     def begin_first_step(self) -> None:
         """Starts the first step of a worker that has joined; called after all `on_train_batch_begin`."""
         if self._received:
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
-            callback_states.restore_numbers(fit_callbacks(), self._received["numbers"])
+            callback_states.restore_replicated(fit_callbacks(), self._received["numbers"])
             self._received, self._values = {}, []
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -109,9 +109,9 @@ class JoinCallback(keras.callbacks.Callback):
 
     def job_state(self) -> dict[str, object]:
         """The rest of the state that it receives."""
-        position = self._call.epochs.place_within(self._epoch, self._batch)
+        position = self._call.epochs.position_within_epoch(self._epoch, self._batch)
         callbacks = fit_callbacks()
-        states = {"callbacks": callback_states.collect(callbacks), "numbers": callback_states.collect_numbers(callbacks)}
+        states = {"callbacks": callback_states.collect(callbacks), "numbers": callback_states.collect_replicated(callbacks)}
         return {**states, "place": position._asdict(), "validated": self._validated, "random": random_state()}
 
     def save(self) -> bool:
@@ -125,11 +125,11 @@ class JoinCallback(keras.callbacks.Callback):
         """The position from which a restart could resume; None between steps, where the last checkpoint must do."""
         epochs = self._call.epochs
         if self._stage == "step":
-            return epochs.place_within(self._epoch, self._batch)
+            return epochs.position_within_epoch(self._epoch, self._batch)
         if self._stage == "between steps":
             return None
         is_over = self._stage == "epoch is over"
-        return epochs.place_between(self._epoch + is_over, has_begun=not is_over)
+        return epochs.position_between_epochs(self._epoch + is_over, has_begun=not is_over)
 
     def load_job_state(self, state: dict[str, Any]) -> None:
         """Applies the job's state, and keeps it until the first step starts."""

@@ -35,8 +35,8 @@ from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.replay import ReplayableStep
 from tfdist.elastic.retry import Operation, Retrier
 from tfdist.errors import RankMismatchError, UsageError
-from tfdist.integration.optimizers.adoption import keep_old_values
-from tfdist.state.seeds import seeds_now, use_seeds
+from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
+from tfdist.state.seeds import get_seed_state, set_seed_state
 from tfdist.state.store import Snapshot, StateStore
 from tfdist.step.components import Recovery
 from tfdist.step.runner import StepRunner
@@ -77,12 +77,12 @@ class ElasticRecovery(Recovery):
         self._awaits_state = self.skips_fit = self._has_stepped = self._has_trained = False
         self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
         self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
-        coordinator.has_join_request = lambda: self.members.mesh.guests.answer(self._published)
+        coordinator.has_join_request = lambda: self.members.mesh.join_requests.answer(self._published)
         if self.is_joining:
             runner.group.first_random_stream = secrets.randbits(20)  # the other ranks keep theirs
         if self.is_joining and self._planner is not None:
             self._reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
-        keep_old_values()
+        patch_out_of_place_updates()
         atexit.register(self._exit)
         os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child process is not this rank
 
@@ -139,8 +139,8 @@ class ElasticRecovery(Recovery):
     def share_start(self) -> None:
         """Publishes the initial seeds, or on a joining worker adopts them."""
         if self.is_joining:
-            use_seeds(self._ask("start"))
-        self._published["start"] = seeds_now().hex()
+            set_seed_state(self._ask("start"))
+        self._published["start"] = get_seed_state().hex()
 
     def join(self) -> None:
         """Joins the running job."""
@@ -174,13 +174,13 @@ class ElasticRecovery(Recovery):
         """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
-            self._published.setdefault(name, pickle.dumps((position, seeds_now())).hex())
+            self._published.setdefault(name, pickle.dumps((position, get_seed_state())).hex())
             return
         self._published[name] = self._ask(name).hex()
         position, seeds = pickle.loads(bytes.fromhex(self._published[name]))
         if position:
             resume(*position)
-        use_seeds(seeds)  # last, since a user may shuffle when an epoch ends
+        set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         self._has_trained = False
@@ -200,9 +200,9 @@ class ElasticRecovery(Recovery):
             number, seeds = pickle.loads(self._ask("fit"))
             self.skips_fit = number > self._num_fits
             if not self.skips_fit:
-                use_seeds(seeds)
+                set_seed_state(seeds)
         self._end_if_too_few()
-        self._published["fit"] = pickle.dumps((self._num_fits, seeds_now())).hex()
+        self._published["fit"] = pickle.dumps((self._num_fits, get_seed_state())).hex()
         if self.skips_fit:
             arguments["epochs"] = arguments.get("initial_epoch", 0)
 

@@ -115,7 +115,7 @@ class Retrier:
                 return operation.run()
             except Exception as error:
                 # Repeated failures with the same ranks have another cause.
-                if not self._members.are_missed(error) or retries == _MAX_RETRIES:
+                if not self._members.is_rank_failure(error) or retries == _MAX_RETRIES:
                     raise
             is_done, result = self._reconfigure(operation)
             retries = retries + 1 if ranks == self._ranks else 0
@@ -130,7 +130,7 @@ class Retrier:
             if reports is None:
                 self._job.stop()
                 operation.undo()
-                reports, admits = self._members.regroup(None if self._lacks_state else self.num_committed, admits=admits), False
+                reports, admits = self._members.reconfigure(None if self._lacks_state else self.num_committed, admits=admits), False
             try:
                 self._job.reconfigure()
                 counts = [count for _, count in reports if count is not None]
@@ -145,7 +145,7 @@ class Retrier:
                 self._record({rank for rank, _ in reports}, time.monotonic() - start_s)
                 return is_behind, result
             except Exception as error:
-                if not self._members.are_missed(error):
+                if not self._members.is_rank_failure(error):
                     raise
                 reports = None  # another rank is lost
 

@@ -43,7 +43,7 @@ def prepare_tensorflow(processes: int) -> None:
 def synchronize_process_settings(world: World, control: ControlPlane, coordinator: Coordinator) -> None:
     """Makes arithmetic, shuffling and random state consistent across ranks, and checkpoints atomic."""
     if world.has_other_replicas:
-        keep_order_of_arithmetic()
+        disable_arithmetic_optimizer()
         patch_op_seeds()
         patch_onednn_ops()
     if world.has_peers:
@@ -53,7 +53,7 @@ def synchronize_process_settings(world: World, control: ControlPlane, coordinato
         set_random_state(control.broadcast_array(random_state()))
 
 
-def keep_order_of_arithmetic() -> None:
+def disable_arithmetic_optimizer() -> None:
     """Disables Grappler's arithmetic optimizer, unless the user has configured it.
 
     It orders operands differently in each process, so a norm may differ in the last bit and the ranks' weights drift apart.

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
-from tfdist._compat.variables import depends_on_samples, ops_behind
+from tfdist._compat.variables import depends_on_samples, upstream_ops
 from tfdist.errors import UsageError
 from tfdist.state.placement import Owned, Placement, REPLICATED
 from tfdist.step.replicas import corrector
@@ -130,13 +130,13 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             if step.is_isolated and not self.trainable:  # no other rank's samples make up for an empty shard
                 return _update_unless_empty(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
         elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
-            step.by_hand.setdefault(id(self), self)
+            step.assigned_weights.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 
 
 def _is_random(value: tf.Tensor) -> bool:
     """Whether a value depends on random numbers, which differ between replicas; assumed in eager mode."""
-    return tf.executing_eagerly() or any("Random" in op.type or "TruncatedNormal" in op.type for op in ops_behind(value))
+    return tf.executing_eagerly() or any("Random" in op.type or "TruncatedNormal" in op.type for op in upstream_ops(value))
 
 
 def _update_unless_empty(

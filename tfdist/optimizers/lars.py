@@ -94,7 +94,7 @@ class LARS(Optimizer):
         excluded = exclude_from_layer_adaptation
         self.exclude_from_layer_adaptation = None if excluded is None else tuple(excluded)
         self.weight_decay_multipliers = multipliers
-        self._decay = 0.0 if self.decays_apart else float(weight_decay)
+        self._decay = 0.0 if self.has_decoupled_decay else float(weight_decay)
         self._rules: list[tuple[bool, float]] = []
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:

@@ -40,7 +40,7 @@ class Network:
             network = cls(**{**values, **links})  # type: ignore[arg-type]
             rates = (network.inside.bytes_per_s, network.across.bytes_per_s, network.add_bytes_per_s, network.chunk_bytes)
             if min(rates) <= 0 or min(network.inside.latency_s, network.across.latency_s) < 0:
-                raise ValueError("rates must be positive and latencies not negative")
+                raise InvalidArgumentError("rates must be positive and latencies not negative")
         except (KeyError, TypeError, ValueError) as error:
             wanted = "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and optionally chunk_bytes"
             raise InvalidArgumentError(f"A network needs {wanted}: {error}.", network=values) from error

@@ -22,11 +22,11 @@ def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
     return fragments
 
 
-def count_turns(steps: int, every_steps: int, fragments: int) -> int:
+def count_fragment_syncs(steps: int, every_steps: int, fragments: int) -> int:
     """The number of fragment synchronizations that are due after `steps` steps.
 
     Example:
-        >>> [count_turns(steps, every_steps=6, fragments=4) for steps in range(7)]
+        >>> [count_fragment_syncs(steps, every_steps=6, fragments=4) for steps in range(7)]
         [0, 0, 1, 2, 2, 3, 4]
     """
     return steps * fragments // every_steps

@@ -17,7 +17,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
-from tfdist.plans.deal import deal
+from tfdist.plans.assignment import assign_to_ranks
 from tfdist.sharding.optimizer_hooks import shard
 from tfdist.step.components import Pairs, Reduce
 from tfdist.step.partition import PartitionedUpdater, SPLIT_BY_ROWS
@@ -61,7 +61,7 @@ class OptimizerSharding(PartitionedUpdater):
         parts = [[each for each in part if getattr(each, "tfdist_owner", None) != SPLIT_BY_ROWS] for part in parts]
         owners = [next((each.tfdist_owner for each in part if hasattr(each, "tfdist_owner")), None) for part in parts]
         new = [part for part, owner in zip(parts, owners, strict=True) if owner is None]
-        assigned = iter(deal([sum(map(_size_bytes, part)) for part in new], len(self._first)))
+        assigned = iter(assign_to_ranks([sum(map(_size_bytes, part)) for part in new], len(self._first)))
         for part, owner in zip(parts, owners, strict=True):
             owner = next(assigned) if owner is None else owner
             for variable in part:

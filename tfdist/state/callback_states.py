@@ -22,13 +22,13 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, obj
     return [{"class": type(callback).__name__, "state": _state(callback)} for callback in callbacks]
 
 
-def collect_numbers(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
+def collect_replicated(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
     """The state that a joining worker must share with the others, so that all save, measure or stop in the same step."""
     return [{"class": type(each).__name__, "state": _replicated_state(each)} for each in callbacks if _is_replicated(each)]
 
 
-def restore_numbers(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
-    """Loads what `collect_numbers` returned on another rank."""
+def restore_replicated(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
+    """Loads what `collect_replicated` returned on another rank."""
     for callback, state in _with_states(filter(_is_replicated, callbacks), states):
         vars(callback).update(state)
 
@@ -66,7 +66,7 @@ def _with_states(callbacks: Iterable[_Callback], states: Sequence[dict[str, Any]
                 yield callback, found["state"]
 
 
-def warn_of_others(callbacks: Sequence[keras.callbacks.Callback]) -> None:
+def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None:
     """Warns once about user callbacks that have attributes but no `get_state`."""
     known = (keras.__name__, __name__.partition(".")[0])
     others = (each for each in callbacks if _package(each) not in known and not hasattr(each, "get_state"))

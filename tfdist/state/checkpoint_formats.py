@@ -6,7 +6,7 @@ import logging
 import pathlib
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import more_optimizers
+from tfdist._compat.variables import extra_optimizers
 from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
 from tfdist.state import format_2
@@ -42,6 +42,6 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -
         )
     if is_current:
         return checkpoint
-    if more_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
+    if extra_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
         _log.warning("%s is of tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
     return Checkpoint(about, format_2.upgrade_arrays(checkpoint.arrays, model))

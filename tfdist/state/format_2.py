@@ -14,14 +14,14 @@ import numpy as np
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.added_slots import added_slots
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.variables import more_optimizers
+from tfdist._compat.variables import extra_optimizers
 from tfdist.state.placement import saved_by
 from tfdist.state.training_state import build_optimizer, training_variables, variables_of_optimizer
 
 
 def upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
     """The signature as format 3 has it; optimizers that the file knows nothing of are taken from the model."""
-    others = [type(each).__name__ for optimizer in more_optimizers(model) for each in nested(optimizer)]
+    others = [type(each).__name__ for optimizer in extra_optimizers(model) for each in nested(optimizer)]
     classes = [entry for entry in saved if " " not in entry]
     return [*classes, *others, *(re.sub(r"_\d+", "", entry) for entry in saved if " " in entry)]
 
@@ -31,7 +31,7 @@ def upgrade_arrays(saved: Mapping[str, np.ndarray], model: keras.Model) -> dict[
     with model.distribute_strategy.scope():
         for each in nested(model.optimizer):
             build_optimizer(model, each)
-    others, added = more_optimizers(model), added_slots(model.optimizer)
+    others, added = extra_optimizers(model), added_slots(model.optimizer)
     unsaved = {id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)}
     arrays = {name: saved[name] for name in ("random", "metrics") if name in saved}
     # Without weights to be built with, the other optimizers are built by their first step, as they were in 0.1.0.

@@ -14,7 +14,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.layers import finalize_layers
-from tfdist._compat.optimizers.learning_rate import has_number_as_rate, rate_variable
+from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.variables import all_variables, first_copy, total_of, training_variables_of
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
@@ -60,7 +60,7 @@ class InitialValues:
         All ranks must have the same variables. Unless `is_thorough`, only the first elements of each are compared.
         """
         variables, optimizer = training_variables_of(model), getattr(model, "optimizer", None)
-        rate = rate_variable(optimizer) if optimizer is not None and has_number_as_rate(optimizer) else None
+        rate = rate_variable(optimizer) if optimizer is not None and has_rate_variable(optimizer) else None
         if rate is not None and not any(variable is rate for variable in variables):  # Keras 2 does not list it
             variables = [*variables, rate]
         variables = [v for v in replicated(variables) if first_copy(v).is_initialized() and total_of(v) is None]  # no metrics

@@ -51,7 +51,7 @@ def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
         offset += length * num_copies
 
 
-def metrics_now(model: keras.Model) -> dict[str, float]:
+def metric_results(model: keras.Model) -> dict[str, float]:
     """The current results of the model's scalar metrics."""
     if KERAS_3:
         return {name: float(value) for name, value in model.get_metrics_result().items() if np.ndim(value) == 0}

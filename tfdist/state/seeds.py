@@ -19,22 +19,22 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
 
     They shuffle the data, so ranks that have drawn more numbers, or set their own seeds, would read different samples.
     """
-    own = seeds_now()
+    own = get_seed_state()
     if len(set(coordinator.gather("begin fit", zlib.crc32(own)))) == 1:
         return
     seeds = coordinator.gather("begin fit: compare seeds", context.global_seed() or 0)
     if len(set(seeds)) > 1 and group.rank == 0:
         by_rank = ", ".join(f"{seed} on rank {rank}" for rank, seed in enumerate(seeds))
         _log.warning("All ranks use rank 0's seed, to shuffle the data alike. Received: tf.random.set_seed of %s.", by_rank)
-    use_seeds(group.broadcast_bytes(own))
+    set_seed_state(group.broadcast_bytes(own))
 
 
-def seeds_now() -> bytes:
+def get_seed_state() -> bytes:
     """This process's random state; TensorFlow draws the seeds of unseeded operations from `_rng`."""
     return pickle.dumps((random_state(), context.global_seed(), context.context()._rng.getstate()))
 
 
-def use_seeds(seeds: bytes) -> None:
+def set_seed_state(seeds: bytes) -> None:
     """Loads the random state of another process."""
     numbers, seed, state = pickle.loads(seeds)
     set_random_state(numbers)

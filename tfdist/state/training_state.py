@@ -7,7 +7,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
-from tfdist._compat.optimizers.learning_rate import has_number_as_rate, rate_variable
+from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import variable_keys
 from tfdist._compat.variables import first_copy, name_and_shape, optimizer_variables, optimizers_of, unwrap
@@ -98,7 +98,7 @@ def training_variables(model: keras.Model) -> list[tf.Variable]:
 def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
     """Its variables, with the learning rate and the loss scale, which Keras 2 does not list; on Keras 3 these come twice."""
     found = optimizer_variables(optimizer)
-    found += [rate_variable(optimizer)] if has_number_as_rate(optimizer) else []
+    found += [rate_variable(optimizer)] if has_rate_variable(optimizer) else []
     found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
     return found
 

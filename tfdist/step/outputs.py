@@ -63,7 +63,7 @@ def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tens
 def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -> None:
     """Reduces the variables that replicas wrote separately: metrics are summed, statistics averaged."""
     # A variable that an optimizer also updates was only perturbed temporarily, as in sharpness-aware minimization.
-    step.written |= {key: variable for key, variable in step.by_hand.items() if key not in step.reduced}
+    step.written |= {key: variable for key, variable in step.assigned_weights.items() if key not in step.reduced}
     written = [v for v in step.written.values() if context.group.active_world.has_peers or v.aggregation != _SUM]
     if not written:
         return

@@ -66,7 +66,7 @@ def as_one_process() -> Iterator[None]:
         _thread.is_alone = before
 
 
-def why_whole_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
+def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
     """Why a loss needs the global batch; "" if it returns one value per sample that depends on that sample only.
 
     It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only its output shape.
@@ -86,10 +86,10 @@ def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
     modules = (type(loss).__module__, str(getattr(getattr(loss, "fn", None), "__module__", "keras.")))
     if not all(is_keras_module(module) for module in modules):
         return why_not_per_sample(function.graph)
-    return "compares samples" if compares_rows(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
+    return "compares samples" if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
 
 
-def compares_rows(loss: keras.losses.Loss, rank: int | None) -> bool:
+def compares_samples(loss: keras.losses.Loss, rank: int | None) -> bool:
     """Whether a built-in loss compares samples, or sums over them before it divides, as `Dice(axis=(0, 1, 2))`."""
     axes = getattr(loss, "_fn_kwargs", {}).get("axis")
     axes = axes if isinstance(axes, list | tuple) else () if axes is None else (axes,)
@@ -97,7 +97,7 @@ def compares_rows(loss: keras.losses.Loss, rank: int | None) -> bool:
     return is_circle or any(axis in (0, -(rank or math.inf)) for axis in axes)
 
 
-def of_whole_batch(function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object) -> tf.Tensor:
+def loss_of_global_batch(function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object) -> tf.Tensor:
     """Calls a loss in each replica, as one process does, with the samples of all in the order of the batch.
 
     ```

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.calls import current_call, names_replicas, passes_whole_batch
+from tfdist._compat.calls import current_call, mentions_replicas, passes_whole_batch
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
@@ -98,7 +98,7 @@ class StepRunner:
         # A custom `train_step` is written for one process, where a loss is the mean over its samples.
         is_custom = model is not None and has_custom_step(model)
         step = self.context.step = Step(fn, averages=is_custom and self.options.loss_reduction != "sum")
-        group.has_constants |= group.active_world.is_elastic and names_replicas(call)
+        group.has_constants |= group.active_world.is_elastic and mentions_replicas(call)
 
         def phases(function: Callable[..., object], shards: Batch) -> tuple[object, dict[str, tf.Tensor]]:
             self._count_samples(step, batch, kwargs)  # the step's barrier

@@ -17,7 +17,7 @@ class Step:
 
     Attributes:
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
-        is_of_keras: Whether a Keras method runs it, and not a custom training loop.
+        is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
@@ -26,14 +26,14 @@ class Step:
         losses: What tapes have differentiated, in a step that is not analyzed.
         first_reduced: The first variable of the last gradient exchange.
         reduced: The ids of all variables whose gradients were reduced.
-        by_hand: Trainable variables to which replicas assigned values that depend on their samples, by id.
+        assigned_weights: Trainable variables to which replicas assigned values that depend on their samples, by id.
         reducer_state: The compression residuals of the last exchange.
     """
 
     def __init__(self, fn: Callable[..., object], *, averages: bool) -> None:
         call, name = current_call(), getattr(fn, "__name__", type(fn).__name__)
         self._purpose, self.averages = f"{call.method}: {name}" if call else f"run {name}", averages
-        self.is_of_keras = call is not None
+        self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
         self.is_accumulated = self.is_analyzed = self.has_static_sizes = self.has_read_sizes = False
@@ -47,7 +47,7 @@ class Step:
         self.num_reductions = 0
         self.first_reduced: tf.Variable | None = None
         self.reduced: set[int] = set()
-        self.by_hand: dict[int, tf.Variable] = {}
+        self.assigned_weights: dict[int, tf.Variable] = {}
         self.reducer_state: ReducerState | None = None
         self.shards: list[BatchShard] | None = None
         self.counts: list[tf.Tensor] | None = None

@@ -17,7 +17,7 @@ _KNOWN = np.arange(1, 8, dtype=np.float32)
 _TIMES = (1, 2000)
 
 
-def check_same_kind(have_gpus: Sequence[int]) -> None:
+def check_same_device_type(have_gpus: Sequence[int]) -> None:
     """Refuses a job in which only some ranks see GPUs."""
     if len(set(have_gpus)) > 1:
         message = "Every rank must see GPUs, or none: check the driver, and that containers are given the GPUs."

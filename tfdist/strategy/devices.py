@@ -19,7 +19,7 @@ from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.coordinator import Coordinator
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
-from tfdist.strategy.checks import check_same_kind
+from tfdist.strategy.checks import check_same_device_type
 
 _LEADER = "/job:worker/replica:0/task:0"
 
@@ -40,9 +40,9 @@ def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
     Each process takes GPUs by its local rank, as scripts for Horovod do, unless its launcher has assigned some: then it sees fewer
     than there are processes.
     """
-    if backend.place_on_host is None:
+    if backend.local_rank_and_size is None:
         return
-    place, processes = backend.place_on_host
+    place, processes = backend.local_rank_and_size
     prepare_tensorflow(processes)
     if devices is None:
         has_own = "CUDA_VISIBLE_DEVICES" in os.environ and len(tf.config.list_physical_devices("GPU")) < processes
@@ -52,8 +52,8 @@ def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
 def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool) -> Devices:
     """Finds the devices of all ranks, which must match; in a pipeline, only a process's first device counts as a replica."""
     hosts = connected.control.all_gather_host_names()
-    gpus_are_connected = are_gpus_apart(connected.backend)
-    check_same_kind(coordinator.gather("look for GPUs", int(gpus_are_connected)))
+    gpus_are_connected = needs_gpu_cluster(connected.backend)
+    check_same_device_type(coordinator.gather("look for GPUs", int(gpus_are_connected)))
     own = find_own_devices(connected, hosts, devices, gpus_are_connected)
     replicas = own[:1] if pipelined else own
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
@@ -70,14 +70,14 @@ def find_own_devices(connected: Communicator, hosts: tuple[str, ...], devices: l
     visible = control.all_gather_array(np.array([zlib.crc32(os.environ.get("CUDA_VISIBLE_DEVICES", "").encode())]))
     places = list(zip(hosts, visible, strict=True))
     sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
-    if devices is None and backend.place_on_host is None:
+    if devices is None and backend.local_rank_and_size is None:
         share_gpus(sharing.index(control.rank), len(sharing))
     if connects:
         connect_devices(control, backend.hosts)
     return default_devices() if devices is None else find_devices(devices)
 
 
-def are_gpus_apart(backend: Backend) -> bool:
+def needs_gpu_cluster(backend: Backend) -> bool:
     """Whether there are GPUs that TensorFlow should connect, since the backend would copy gradients to the host."""
     return bool(backend.hosts) and bool(tf.config.list_physical_devices("GPU"))
 

@@ -123,7 +123,7 @@ def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeyp
 def test_a_process_bound_to_one_core_is_detected(monkeypatch, mine, cores, lost):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: mine)
     monkeypatch.setattr(os, "cpu_count", lambda: cores)
-    assert pytest.importorskip("tfdist.comm.backends.mpi.backend").cores_lost() == lost
+    assert pytest.importorskip("tfdist.comm.backends.mpi.backend").is_bound_to_one_core() == lost
 
 
 @on_ranks(Layout(2, 1, "horovod"))

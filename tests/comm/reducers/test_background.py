@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tests.comm.test_executor import Doubling, FakeCoordinator
 from tfdist.comm.executor import Executor
-from tfdist.comm.reducers.background import AtOnce, BackgroundReducer
+from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 
 
 class InOrder(Doubling):
@@ -14,7 +14,7 @@ class InOrder(Doubling):
 
 
 def create_executor(all_reduce_array):
-    total = BackgroundReducer(AtOnce(all_reduce_array))
+    total = BackgroundReducer(BlockingAllReduce(all_reduce_array))
     return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
 

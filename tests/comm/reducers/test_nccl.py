@@ -17,7 +17,7 @@ from tfdist.strategy.devices import connect_devices
 
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_training_by_tensorflows_collectives():
-    own_devices.are_gpus_apart = lambda backend: True
+    own_devices.needs_gpu_cluster = lambda backend: True
     sums, by_collectives = [], NcclReducer._all_reduce
     NcclReducer._all_reduce = lambda self, packed, name: sums.append(len(packed)) or by_collectives(self, packed, name)
     resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()

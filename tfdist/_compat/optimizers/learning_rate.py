@@ -15,7 +15,7 @@ from tfdist.errors import UnsupportedError
 
 def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
     """The variable of the learning rate; refuses a schedule, which only the optimizer advances."""
-    if not has_number_as_rate(optimizer):
+    if not has_rate_variable(optimizer):
         raise UnsupportedError(
             "A callback can scale only a learning rate that is a number, not a schedule. Give the optimizer a float, and express "
             "the schedule as a callback, such as CosineAnnealing.",
@@ -25,13 +25,13 @@ def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
     return unwrap(_rate(optimizer))
 
 
-def has_number_as_rate(optimizer: keras.optimizers.Optimizer) -> bool:
+def has_rate_variable(optimizer: keras.optimizers.Optimizer) -> bool:
     return hasattr(unwrap(_rate(optimizer)), "assign")
 
 
-def rate_now(optimizer: keras.optimizers.Optimizer) -> float:
+def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
     """The learning rate of the next step; a schedule is evaluated at the optimizer's step counter."""
-    if has_number_as_rate(optimizer):
+    if has_rate_variable(optimizer):
         return read_number(rate_variable(optimizer))
     schedule = _rate(optimizer)
     return float(schedule(count_variable(optimizer))) if callable(schedule) else math.nan
@@ -64,7 +64,7 @@ def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     return []
 
 
-def make_mover(rate: tf.Variable, velocities: list[tf.Variable]) -> Callable[[float, float], None]:
+def create_rate_setter(rate: tf.Variable, velocities: list[tf.Variable]) -> Callable[[float, float], None]:
     """A compiled function that sets the rate, and multiplies velocities by a number."""
     rates, moved = copies(rate), [copy for variable in velocities for copy in copies(variable)]
 

@@ -73,7 +73,7 @@ def _moments(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     return [variable for variable in optimizer_variables(inner) if id(variable) not in others and variable.dtype.is_floating]
 
 
-def forget(
+def reset_moments(
     optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy, patterns: Sequence[str] | None, excluded: Sequence[str]
 ) -> list[str]:
     """Resets moments, and returns their names; a reset of all also resets a step counter that is used for bias correction.
@@ -98,7 +98,7 @@ def forget(
     return chosen
 
 
-def check_forgetting(optimizer: keras.optimizers.Optimizer) -> None:
+def check_resettable(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses to reset a step counter that a schedule or a weight average depends on."""
     for inner in filter(_is_bias_corrected, leaves(optimizer)):
         has_schedule = callable(getattr(inner, "_learning_rate", None))

@@ -35,7 +35,7 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
     try:
         shapes: list[tuple[int, ...]] = [(int(size) // 4,) for size in json.loads(pathlib.Path(model).read_text())]
         if not shapes:
-            raise ValueError("it is empty")
+            raise InvalidArgumentError("it is empty")
         return shapes
     except (TypeError, ValueError) as error:
         raise InvalidArgumentError(f"A .json file must list the gradients' sizes in bytes ({error}).", model=model) from error

@@ -29,7 +29,7 @@ class Backend(abc.ABC):
         transport: Point-to-point messages, on which plans run; None if it has none.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The host of each rank, if TensorFlow is to connect the GPUs; else empty.
-        place_on_host: The local rank and local size, if any message would initialize TensorFlow and so fix its GPUs; else None.
+        local_rank_and_size: The local rank and local size, if any message would initialize TensorFlow and so fix its GPUs; else None.
     """
 
     name: str
@@ -39,7 +39,7 @@ class Backend(abc.ABC):
     transport: Transport | None = None
     members: Membership | None = None
     hosts: tuple[str, ...] = ()
-    place_on_host: tuple[int, int] | None = None
+    local_rank_and_size: tuple[int, int] | None = None
     sum_dtypes: frozenset[str] = frozenset({"float32", "float64", "int32", "int64"})
 
     @property

@@ -38,15 +38,15 @@ class Membership:
     def exit_if_evicted(self) -> None:
         """Raises `SystemExit` if the others continue without this rank, which must then write none of their files."""
         if self.mesh.is_evicted():
-            self.regroup(None)
+            self.reconfigure(None)
 
-    def are_missed(self, error: Exception) -> bool:
+    def is_rank_failure(self, error: Exception) -> bool:
         """Whether an error is due to a lost rank, so that the remaining ones must reconfigure."""
         if self._is_peer_error(error):
-            self.mesh.note_broken()
+            self.mesh.mark_broken()
         return self.mesh.is_broken
 
-    def regroup(self, state: object, *, admits: bool = False) -> list[tuple[int, Any]]:
+    def reconfigure(self, state: object, *, admits: bool = False) -> list[tuple[int, Any]]:
         """Reconfigures the backend for the remaining ranks; all of them call it, with no collective in flight.
 
         Args:
@@ -69,7 +69,7 @@ class Membership:
                 raise _exit(error, LEFT_OUT) from error
 
     def enter(self) -> list[tuple[int, Any]]:
-        """Joins the running job, and returns what `regroup` does; exits if no rank remains, or one is lost during the join."""
+        """Joins the running job, and returns what `reconfigure` does; exits if no rank remains, or one is lost during the join."""
         try:
             states = self.mesh.enter()
             self._stop()
@@ -78,7 +78,7 @@ class Membership:
         try:
             return self._connect(states)
         except ConnectionError:
-            return self.regroup(None)
+            return self.reconfigure(None)
 
     def _connect(self, states: dict[int, object]) -> list[tuple[int, Any]]:
         if all(state is None for state in states.values()):

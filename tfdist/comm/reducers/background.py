@@ -22,7 +22,7 @@ from tfdist.comm.tensors import Copies
 _MAX_IN_FLIGHT = 2
 
 
-class AtOnce:
+class BlockingAllReduce:
     """Adapts a blocking all-reduce of flat arrays to the interface of `PlannedAllReduce`."""
 
     def __init__(self, all_reduce_array: Callable[[np.ndarray], np.ndarray]) -> None:
@@ -31,7 +31,7 @@ class AtOnce:
     def begin(self, array: np.ndarray) -> types.SimpleNamespace:
         return types.SimpleNamespace(array=self._all_reduce(array), left=0)  # like a finished `Flow`
 
-    def go_on(self) -> None:
+    def progress(self) -> None:
         """Does nothing, since `begin` has finished the all-reduce."""
 
 
@@ -52,7 +52,7 @@ class BackgroundReducer(BucketReducer):
     the buckets packed, and so all-reduced, in the same order on all ranks.
     """
 
-    def __init__(self, all_reduce: PlannedAllReduce | AtOnce) -> None:
+    def __init__(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
         self._all_reduce = all_reduce
         self._packer = Packer()
         self._numbers = itertools.count()
@@ -81,7 +81,7 @@ class BackgroundReducer(BucketReducer):
         stopped.result()
         self._started.clear()
 
-    def reconfigure(self, all_reduce: PlannedAllReduce | AtOnce) -> None:
+    def reconfigure(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
         """Uses another all-reduce from now on."""
         self._all_reduce = all_reduce
 
@@ -118,7 +118,7 @@ class BackgroundReducer(BucketReducer):
 
     def _progress(self, in_flight: _InFlight) -> None:
         try:
-            self._all_reduce.go_on()
+            self._all_reduce.progress()
         except Exception as error:
             while in_flight:
                 in_flight.popleft()[1].set_exception(error)

@@ -11,7 +11,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.data.util import structure
 
-from tfdist.data.batches import any_rows
+from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.fingerprint import fingerprint_of
 from tfdist.data.map_analysis.functions import called_graphs, why_not_per_sample, why_not_pure
 from tfdist.data.sharding_plan import BATCHES, Node
@@ -141,7 +141,7 @@ def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """A `map` of batches, with its function traced again for any batch size."""
     if not hasattr(dataset, "tfdist_retraced"):
         batches = dataset._inputs()[0]
-        spec = tf.nest.map_structure(any_rows, batches.element_spec)
+        spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
         any_batches = tf.data.experimental.from_variant(tf.data.experimental.to_variant(batches), spec)
         dataset.tfdist_retraced = any_batches.map(dataset._map_func._func)
     return dataset.tfdist_retraced

@@ -13,7 +13,7 @@ from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
 from tfdist.data.batch_source import Elements
-from tfdist.data.batches import any_rows, empty_like, pad_to_longest, Padding
+from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 
 _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)  # TensorFlow keeps these in host memory even for a GPU
 
@@ -65,7 +65,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         pending = self._ahead.settle() if self._ahead else None
         return tf.raw_ops.SerializeIterator(resource_handle=self._iterator._iterator_resource, external_state_policy=1), pending
 
-    def go_back(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
+    def seek(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
         """Restores a state that `position` returned."""
         state, pending = position
         if self._ahead:
@@ -158,7 +158,7 @@ def distributed_spec(spec: Any, strategy: tf.distribute.Strategy, elements: Elem
     """The element spec of a `RankIterator`, from that of its source's dataset."""
     num_local = len(strategy.extended.worker_devices)
     if elements == "replica batches":
-        spec = tf.nest.map_structure(any_rows, spec)
+        spec = tf.nest.map_structure(with_unknown_batch_size, spec)
         spec = (spec,) * num_local if num_local > 1 else spec
     spec = spec[1] if elements == "fingerprinted shards" else spec
     if num_local == 1 or elements == "whole batches":

@@ -20,7 +20,7 @@ from tfdist.data.datasets.chain import facts_of, operations, sources, static_bat
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.fingerprint import accumulate
-from tfdist.data.partial_reads import MARK, PARTIAL
+from tfdist.data.partial_reads import FINGERPRINT_KEY, SHARDS_KEY
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class PerRankInput(BatchSource):
     @classmethod
     def by_policy(cls, dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool) -> PerRankInput:
         """The source for the policy FILE or OFF: each of the rank's batches is split among its replicas."""
-        warn_of_same_data(dataset, group, shards_files=shards_files)
+        check_per_rank_data(dataset, group, shards_files=shards_files)
         own, count = _shard_files(dataset, group.world) if shards_files else dataset, group.world.num_local
 
         def split(batch: object) -> tf.data.Dataset:
@@ -67,7 +67,7 @@ class PerRankInput(BatchSource):
 
 
 class PreshardedInput(BatchSource):
-    """A dataset of the elements of `OwnRows`, which already hold the shards of this rank's replicas."""
+    """A dataset of the elements of `ShardReader`, which already hold the shards of this rank's replicas."""
 
     elements: Elements = "fingerprinted shards"
     whole: tf.data.Dataset
@@ -81,7 +81,7 @@ class PreshardedInput(BatchSource):
 
         def read(before: tf.Tensor, element: object) -> tuple[tf.Tensor, object]:
             found = _unwrapped(element)
-            return accumulate(before, found[MARK][0], found[PARTIAL], check)
+            return accumulate(before, found[FINGERPRINT_KEY][0], found[SHARDS_KEY], check)
 
         return fast_scan(self.whole, tf.constant(0, tf.int64), read, "presharded", check)
 
@@ -93,13 +93,13 @@ class PreshardedInput(BatchSource):
         return self.whole.cardinality()
 
     def batch_like(self, *, may_read: bool) -> object:
-        return _unwrapped(self.whole.element_spec)[PARTIAL][0]
+        return _unwrapped(self.whole.element_spec)[SHARDS_KEY][0]
 
 
 def is_presharded(dataset: tf.data.Dataset) -> bool:
-    """Whether the elements are those of `OwnRows`."""
+    """Whether the elements are those of `ShardReader`."""
     spec = _unwrapped(dataset.element_spec)
-    return isinstance(spec, dict) and MARK in spec
+    return isinstance(spec, dict) and FINGERPRINT_KEY in spec
 
 
 def _unwrapped(element: object) -> Any:
@@ -114,7 +114,7 @@ def is_per_rank(data: object) -> bool:
     return data.options().experimental_distribute.auto_shard_policy in (_POLICY.FILE, _POLICY.OFF)
 
 
-def warn_of_same_data(
+def check_per_rank_data(
     dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool = False, reason: str = "the policy OFF"
 ) -> None:
     """Compares the facts of the ranks' datasets: they must list the same files to shard these, and should differ otherwise."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist.data.batches import any_rows
+from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis.rules import Kind
 from tfdist.data.map_analysis.table import RULES
 
@@ -31,7 +31,7 @@ Found = Kind | str  # the kind of a tensor, or why it is unknown
 def trace(function: Callable[..., object], element_spec: object) -> tf.types.experimental.ConcreteFunction:
     """Traces a function as `map` does, with the first axis of each dense tensor unknown. Raises what the function raises."""
     any_dataset = tf.data.experimental.to_variant(tf.data.Dataset.range(0))
-    dataset = tf.data.experimental.from_variant(any_dataset, tf.nest.map_structure(any_rows, element_spec))
+    dataset = tf.data.experimental.from_variant(any_dataset, tf.nest.map_structure(with_unknown_batch_size, element_spec))
     return dataset.map(function)._map_func.function
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._compat.calls import note_epochs
+from tfdist._compat.calls import record_epoch_iterator
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.integration.fit.inputs import with_local_shards
@@ -33,7 +33,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             steps = int(self._dataset.cardinality)
             self.set_steps(steps if steps >= 0 else None)
-        note_epochs(self)
+        record_epoch_iterator(self)
 
     def execution(self) -> tuple[int, bool | None]:
         steps, first, last = self.inferred_steps, self._current_step, self._current_step + self.step_increment
@@ -42,14 +42,14 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     def set_steps(self, steps: int | None) -> None:
         self._inferred_steps = steps
 
-    def place_between(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
+    def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
         """The position before an epoch's first step; its iterator exists if `on_epoch_begin` was called (`has_begun`)."""
         return TrainingPosition(epoch, 0, self.iterators_made() - has_begun, 0)
 
-    def place_within(self, epoch: int, step: int) -> TrainingPosition:
+    def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
         return TrainingPosition(epoch, step, self.iterators_made() - 1, step)
 
-    def go_on(self, model: keras.Model, position: TrainingPosition) -> None:
+    def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
         # Keras asks this object for the initial epoch and step.
         model._training_state = types.SimpleNamespace(
             _epoch=position.epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (position.epoch, position.step)

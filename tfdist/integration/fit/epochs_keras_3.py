@@ -9,7 +9,7 @@ import tensorflow as tf
 from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
-from tfdist._compat.calls import current_call, forbids_reading_ahead, note_epochs
+from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.batch_order import BatchOrder
@@ -33,7 +33,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             self.data_adapter._dataset = self._distributed_dataset
             self.set_steps(self.data_adapter.num_batches)
-        note_epochs(self)
+        record_epoch_iterator(self)
 
     def execution(self) -> tuple[int, bool | None]:
         """The number of steps in the current execution, and whether it is the epoch's last; None if unknown."""
@@ -47,19 +47,19 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         """Sets the number of steps of the epoch that begins; None if unknown."""
         self._num_batches = steps
 
-    def place_between(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
+    def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
         """The position before an epoch's first step; `has_begun`: whether `on_epoch_begin` was called."""
         if self._reads_across_epochs():
             order = self._order.current if self._steps_seen else ()
             return TrainingPosition(epoch, 0, self.iterators_made() - 1, self._steps_seen, order)
         return TrainingPosition(epoch, 0, self.iterators_made(), 0)
 
-    def place_within(self, epoch: int, step: int) -> TrainingPosition:
+    def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
         """The position before the step that is about to run."""
         read = self._steps_seen - self.steps_per_execution if self._reads_across_epochs() else step
         return TrainingPosition(epoch, step, self.iterators_made() - 1, read, self._order.current if read else ())
 
-    def go_on(self, model: keras.Model, position: TrainingPosition) -> None:
+    def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
         """Resumes at a position, with the dataset shuffled as it was then."""
         model._initial_epoch = position.epoch
         self._start = position if position.step or position.read else None

@@ -12,7 +12,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours
 from tfdist.data.grain_batches import GrainBatches, read_grain
-from tfdist.data.partial_reads import MARK, OwnRows, PARTIAL
+from tfdist.data.partial_reads import FINGERPRINT_KEY, ShardReader, SHARDS_KEY
 from tfdist.step.runner import runner_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does
@@ -47,8 +47,8 @@ class ShardedPyDataset(_PyDataset):
     def __init__(self, given: keras.utils.PyDataset, world: World) -> None:
         if KERAS_3:
             super().__init__(given.workers, given.use_multiprocessing, given.max_queue_size)
-        self._given, self._shards = given, OwnRows(given, world)
-        self._shards.look()
+        self._given, self._shards = given, ShardReader(given, world)
+        self._shards.probe()
 
     def __len__(self) -> int:
         return len(self._given)
@@ -69,11 +69,11 @@ class ShardedPyDataset(_PyDataset):
 
 
 def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
-    shards = OwnRows(batches, world, json.dumps(batches.facts))
+    shards = ShardReader(batches, world, json.dumps(batches.facts))
     spec = tf.nest.map_structure(_spec, *(shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED))))
     dataset = tf.data.Dataset.from_generator(
         lambda: batches.each(shards.__getitem__),
-        output_signature={MARK: tf.TensorSpec([None], tf.int64), PARTIAL: (spec,) * world.num_local},
+        output_signature={FINGERPRINT_KEY: tf.TensorSpec([None], tf.int64), SHARDS_KEY: (spec,) * world.num_local},
     )
     dataset.tfdist_facts = batches.facts
     return dataset.prefetch(tf.data.AUTOTUNE)

@@ -81,11 +81,11 @@ def data_position() -> tuple[object, object] | None:
         return None
 
 
-def go_back(position: tuple[Any, object] | None) -> bool:
+def rewind(position: tuple[Any, object] | None) -> bool:
     """Rewinds the iterator to a `data_position`; False if that is None, or of an earlier epoch."""
     if position is None or position[0] is not running_fit().epochs.iterator:
         return False
-    position[0].go_back(position[1])
+    position[0].seek(position[1])
     return True
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, METHODS, note_callbacks, within
+from tfdist._compat.calls import Call, METHODS, record_callbacks, within
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
@@ -29,7 +29,7 @@ def patch_model_methods(patch: Patch) -> None:
     @functools.wraps(create)
     def create_and_note(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
         create(self, *args, **kwargs)
-        note_callbacks(self)
+        record_callbacks(self)
 
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
     if KERAS_3:  # each module imports only with its own Keras

@@ -69,7 +69,7 @@ def patch_batch_shapes(patch: Patch) -> None:
 
 def _is_in_step() -> bool:
     step = step_context().step if in_replica() else None
-    return step is not None and step.is_of_keras
+    return step is not None and step.is_keras_step
 
 
 def _can_communicate(lengths: tf.Tensor) -> bool:

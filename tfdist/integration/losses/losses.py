@@ -15,7 +15,15 @@ from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.integration.losses.scaling import loss_state, relative_weight
-from tfdist.step.replicas import as_one_process, corrector, current_step, in_replica, of_whole_batch, step_context, why_whole_batch
+from tfdist.step.replicas import (
+    as_one_process,
+    corrector,
+    current_step,
+    in_replica,
+    loss_of_global_batch,
+    step_context,
+    why_global_batch,
+)
 
 
 @patch("Keras assumes that all shards are equal in size and that a loss is a mean over independent samples.")
@@ -47,7 +55,7 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
     @functools.wraps(original)
     def call(self: keras.losses.Loss, *args: object, **named: object) -> tf.Tensor:
         is_composite = any(isinstance(part, tf.SparseTensor | tf.RaggedTensor) for part in tf.nest.flatten((args, named)))
-        if is_composite or _reduction(self) == "none" or not in_replica() or not current_step().is_of_keras:
+        if is_composite or _reduction(self) == "none" or not in_replica() or not current_step().is_keras_step:
             return original(self, *args, **named)
         names = inspect.getfullargspec(original).args[1:3] or ["y_true", "y_pred"]
         y_true, y_pred, *rest = *args, *(named.pop(name) for name in names[len(args) :])
@@ -56,7 +64,7 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
             with _allowing_means(self, step_context().averages):
                 return original(self, y_true, y_pred, *others[0], **others[1])
 
-        return _contribution(self, of_whole_batch(computed, y_true, y_pred, (rest, named)))
+        return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, (rest, named)))
 
     call.tfdist_wraps = original  # type: ignore[attr-defined]
     return call
@@ -136,7 +144,7 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             with _allowing_means(self, averages):
                 return original(self, *batch)
 
-        if not why_whole_batch(self, y_true, y_pred):
+        if not why_global_batch(self, y_true, y_pred):
             filtered, loss_state.has_divisor = getattr(loss_state, "filtered", None), False
             found = computed(y_true, y_pred, sample_weight)
             if found.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
@@ -144,7 +152,7 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             if filtered is not None and reduction != "sum" and not loss_state.has_divisor:
                 found *= relative_weight(tf.cast(tf.shape(filtered)[0], found.dtype))
             return tf.math.divide_no_nan(found, tf.cast(share, found.dtype)) if averages and reduction == "sum" else found
-        return _contribution(self, of_whole_batch(computed, y_true, y_pred, sample_weight))
+        return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, sample_weight))
 
     call.tfdist_wraps = original  # type: ignore[attr-defined]
     return call

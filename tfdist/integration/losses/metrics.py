@@ -28,7 +28,7 @@ from tfdist.dataflow import sizes
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Form
 from tfdist.integration.losses.additive import is_additive
-from tfdist.step.replicas import as_one_process, compares_rows, corrector, current_step, in_replica, step_context
+from tfdist.step.replicas import as_one_process, compares_samples, corrector, current_step, in_replica, step_context
 
 Update = Callable[..., object]
 _thread = threading.local()  # flags of a replica, which is a thread
@@ -128,7 +128,7 @@ def _update(metric: keras.metrics.Metric, update: Update, args: tuple[object, ..
             return update(*args, **kwargs)
     given = _Arguments(current, args, kwargs)
     samples = given.tensors(given.samples)
-    compares = is_builtin and compares_rows(metric, samples[:2][-1].shape.rank if samples else None)
+    compares = is_builtin and compares_samples(metric, samples[:2][-1].shape.rank if samples else None)
     with using(None):
         if (is_builtin and not compares and (samples or not given.is_changed)) or (not samples and current is None):
             return given.call(update, samples)
@@ -227,7 +227,7 @@ def _adds_sums(metric: keras.metrics.Metric, update: Update, given: _Arguments) 
     if tf.executing_eagerly() or not samples or not all(isinstance(each, tf.Tensor) and each.shape.rank for each in samples):
         return False
     if metric not in _is_additive:
-        with as_one_process(), current_step().having(shards=None, written={}, by_hand={}):
+        with as_one_process(), current_step().having(shards=None, written={}, assigned_weights={}):
             _is_additive[metric] = is_additive(lambda *tensors: given.call(update, list(tensors)), samples)
     return _is_additive[metric]
 

@@ -96,7 +96,7 @@ def patch_nadam(patch: Patch) -> None:
 
 
 @patch("`assign_add` copies a buffer that a rollback snapshot still holds; `assign(variable + value)` reuses that of `value`.")
-def keep_old_values(patch: Patch) -> None:
+def patch_out_of_place_updates(patch: Patch) -> None:
     """Makes Keras 3's optimizers update out of place, so that a snapshot can hold the old values without a copy."""
     optimizer = keras.optimizers.Optimizer
     patch.set(optimizer, "assign_add", _assigning(optimizer.assign_add, operator.add))

@@ -79,6 +79,6 @@ def owner_of_hook(optimizer: keras.optimizers.Optimizer) -> object:
     return next((hook.owner for hook in hooks if hasattr(hook, "owner")), None)
 
 
-def trace_again(model: keras.Model) -> None:
+def retrace_train_step(model: keras.Model) -> None:
     """Makes the running `fit` retrace its step."""
     model.make_train_function(force=True)

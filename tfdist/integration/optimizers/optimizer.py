@@ -83,7 +83,7 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
     # The methods of legacy optimizers that `tfa.optimizers.extend_with_decoupled_weight_decay` calls --------------------------
 
     @property
-    def decays_apart(self) -> bool:
+    def has_decoupled_decay(self) -> bool:
         """Whether this optimizer has that extension, which then owns `weight_decay`."""
         return hasattr(self, "_do_use_weight_decay")
 
@@ -116,7 +116,7 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
 
         def _apply_weight_decay(self, variables: Sequence[tf.Variable]) -> None:
             super()._apply_weight_decay(variables)
-            if self.decays_apart:
+            if self.has_decoupled_decay:
                 # The extension would decay each device's copy, which is not in its list of variables.
                 decayed = [variable for variable in variables if self._do_use_weight_decay(variable)]
                 tf.distribute.get_replica_context().merge_call(self._apply_decoupled_decay, args=(decayed,))

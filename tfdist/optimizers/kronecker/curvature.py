@@ -13,7 +13,7 @@ from tfdist.errors import DivergenceError, UnsupportedError
 from tfdist.optimizers.kronecker.blocks import Block
 from tfdist.optimizers.kronecker.inverses import damped_inverses
 from tfdist.optimizers.kronecker.layer_taps import take_uses, Use, weight_of
-from tfdist.plans.deal import deal
+from tfdist.plans.assignment import assign_to_ranks
 from tfdist.step.components import Updater
 from tfdist.step.runner import runner_of
 
@@ -136,7 +136,7 @@ class Curvature:
             for block in self._owned:
                 self._store_inverses(block, self._invert(block, damping))
             return
-        owners = deal([sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks], runner.group.size)
+        owners = assign_to_ranks([sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks], runner.group.size)
         inverses: list[tf.Tensor] = []
         for block, owner in zip(blocks, owners, strict=True):
             inverses += self._invert(block, damping) if owner == runner.group.rank else map(tf.zeros, block.shapes)

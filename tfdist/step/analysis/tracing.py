@@ -11,7 +11,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.user_code import has_unbuilt_layers
-from tfdist.comm.executor import graph_notes
+from tfdist.comm.executor import graph_state
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
@@ -57,7 +57,7 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
     local = tuple(distribute_utils.select_replica(replica, batch) for replica in range(num_local))
     flat = tf.nest.flatten(local)
     indices = [index for index, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank]
-    notes = graph_notes()
+    notes = graph_state()
     before = dict(notes)
 
     def reset_notes() -> None:

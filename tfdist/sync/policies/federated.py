@@ -11,15 +11,15 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.variables import first_copy, more_optimizers
+from tfdist._compat.variables import extra_optimizers, first_copy
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import any_rows, empty_like
+from tfdist.data.batches import empty_like, with_unknown_batch_size
 from tfdist.data.datasets.global_input import in_order
-from tfdist.data.datasets.per_rank import warn_of_same_data
+from tfdist.data.datasets.per_rank import check_per_rank_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
-from tfdist.plans.clients import deal_clients, draw_clients
+from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.state.store import assign
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.averaging import WeightAveraging
@@ -46,7 +46,7 @@ class FederatedRounds(WeightAveraging):
 
     def client_data(self, dataset: tf.data.Dataset) -> _ClientInput:
         if self._has_own_data:
-            warn_of_same_data(dataset, self._group, reason="FederatedAveraging")
+            check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
         self._input = _ClientInput(self._sync, dataset, self._group, lambda: self._round)
         return self._input
 
@@ -90,7 +90,7 @@ class FederatedRounds(WeightAveraging):
     def begin_epoch(self, model: keras.Model) -> int:
         if not (model.built and model.trainable_weights):
             raise UnsupportedError("Clients start from the model's weights: build it before `fit`.", built=model.built)
-        if others := more_optimizers(model):
+        if others := extra_optimizers(model):
             raise UnsupportedError(
                 "FederatedAveraging resets only the compiled optimizer: use no other.", optimizers=len(others) + 1
             )
@@ -174,7 +174,7 @@ class _ClientInput(BatchSource):
         self._sync, self._group, self._round = sync, group, round_number
         self._is_simulated = sync.clients is not None
         self._clients = sync.clients if sync.clients is not None else [given]
-        self._spec = tf.nest.map_structure(any_rows, given.element_spec)
+        self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
 
     def skip(self, steps: int) -> _ClientInput:
         """Skips nothing: an interrupted round is repeated from its start."""
@@ -191,9 +191,9 @@ class _ClientInput(BatchSource):
     def clients(self) -> list[int]:
         """The indices of the local clients that this rank trains in this round."""
         count = len(self._clients) if self._is_simulated else self._group.size
-        drawn = draw_clients(count, self._sync.fraction, self._sync.seed, self._round())
+        drawn = sample_clients(count, self._sync.fraction, self._sync.seed, self._round())
         if self._is_simulated:
-            return deal_clients({client: self.steps[client] for client in drawn}, self._group.size)[self._group.rank]
+            return assign_clients({client: self.steps[client] for client in drawn}, self._group.size)[self._group.rank]
         return [0] if self._group.rank in drawn else []
 
     @property

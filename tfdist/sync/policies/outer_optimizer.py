@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
-from tfdist._compat.optimizers.learning_rate import has_number_as_rate, rate_variable
+from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.variables import optimizer_variables
 
 _Result = TypeVar("_Result")
@@ -41,7 +41,7 @@ class OuterOptimizer:
 
 def optimizer_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
     """An optimizer's variables without the learning rate, which callbacks set."""
-    rate = rate_variable(optimizer) if has_number_as_rate(optimizer) else None
+    rate = rate_variable(optimizer) if has_rate_variable(optimizer) else None
     return [slot for slot in optimizer_variables(optimizer) if slot is not rate]
 
 

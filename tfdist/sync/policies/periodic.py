@@ -8,7 +8,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import optimizers_of
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.optimizers.gradient_hook import trace_again
+from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.state.placement import PER_RANK, set_placement
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
@@ -55,7 +55,7 @@ class PeriodicAveraging(WeightAveraging):
             self.synchronize()
             self._replicate_optimizer_state()
         if self._is_local != self._is_traced_local and model.train_function is not None:
-            trace_again(model)
+            retrace_train_step(model)
             self._runner.recovery.wrap_steps(model)
 
     def end_steps(self) -> None:

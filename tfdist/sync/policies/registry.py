@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.reducers.background import AtOnce, BackgroundReducer
+from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.errors import InvalidArgumentError
 from tfdist.step.runner import StepRunner
@@ -57,4 +57,4 @@ def _background_all_reduce(exact: BucketReducer, backend: Backend) -> AsyncAllRe
     def all_reduce(tensor: tf.Tensor) -> tf.Tensor:
         return backend.all_reduce([tensor], name)[0]
 
-    return BackgroundReducer(AtOnce(lambda array: all_reduce(tf.constant(array)).numpy())).begin
+    return BackgroundReducer(BlockingAllReduce(lambda array: all_reduce(tf.constant(array)).numpy())).begin

@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy
-from tfdist.plans.fragments import count_turns, plan_fragments
+from tfdist.plans.fragments import count_fragment_syncs, plan_fragments
 from tfdist.state.store import assign
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
@@ -36,7 +36,7 @@ class StreamingRounds(PeriodicAveraging):
         self._in_flight = None
 
     def _after_steps(self) -> None:
-        while self._turns < count_turns(self.steps, self._sync.every_steps, len(self._slices)):
+        while self._turns < count_fragment_syncs(self.steps, self._sync.every_steps, len(self._slices)):
             self._send(self._turns % len(self._slices))
             self._turns += 1
 

@@ -49,7 +49,7 @@ def test_several_all_reduces_in_flight(name):
         total = PlannedAllReduce(PlanRunner(transport, 64), lambda length, itemsize: PLANS[name](hosts, length))
         begun = [total.begin(inputs(4, length)[transport.rank]) for length in (101, 7, 101)]
         while any(each.left for each in begun):
-            total.go_on()
+            total.progress()
         return [each.array for each in begun]
 
     for results in run_ranks(4, run)[0]:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tfdist.cluster.launch import Launch, LEFT_OUT, MIN_RANKS, TOO_FEW
-from tfdist.comm.backends.tcp.backend import connect_members, create_elastic_engine
+from tfdist.comm.backends.tcp.backend import connect_members, create_elastic_backend
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError
@@ -24,7 +24,7 @@ def run(count, work, joining=()):
     def start(rank):
         known = addresses[: rank + 1] if rank >= count else addresses[:count]
         with contextlib.closing(ElasticMesh(rank, known, 10.0, is_joining=rank >= count)) as mesh:
-            backend = create_elastic_engine(mesh)
+            backend = create_elastic_backend(mesh)
             result = work(backend, mesh)
             if result:
                 mesh.leave_group()
@@ -42,9 +42,9 @@ def exchange(backend):
             ranks = backend.control.all_gather_array(np.ones(1, np.int64))
             return int(ranks.sum()), float(backend._all_reduce(np.ones(1000))[-1]), groups
         except ConnectionError as error:
-            if not backend.members.are_missed(error):
+            if not backend.members.is_rank_failure(error):
                 raise
-            groups.append([rank for rank, _ in backend.members.regroup("here")])
+            groups.append([rank for rank, _ in backend.members.reconfigure("here")])
 
 
 def test_the_remaining_ranks_continue():
@@ -60,9 +60,9 @@ def test_the_remaining_ranks_continue():
                 assert backend._all_reduce(np.ones(1000))[-1] == len(ranks)
                 step += 1
             except ConnectionError as error:
-                if not backend.members.are_missed(error):
+                if not backend.members.is_rank_failure(error):
                     raise
-                states = backend.members.regroup(step)
+                states = backend.members.reconfigure(step)
                 # Some may have finished a step that others have not.
                 step = max(number for _, number in states)
                 groups.append([rank for rank, _ in states])
@@ -100,7 +100,7 @@ def test_a_rank_that_has_left_counts_as_lost_once_it_is_awaited(wants):
         if wants == "a connection":
             with pytest.raises(ConnectionError):
                 mesh.open(range(3), 10.0)
-            backend.members.regroup("here")
+            backend.members.reconfigure("here")
         return exchange(backend)[:2]
 
     assert run(3, work) == [(2, 2.0), (2, 2.0), "ended"]
@@ -113,9 +113,9 @@ def test_joining_workers_ask_and_are_admitted():
             return [rank for rank, _ in backend.members.enter()], exchange(backend)[:2]
         ready = 0
         while ready < 2:
-            mesh.guests.answer({"name": "the others"})
-            ready = backend.control.all_gather_array(np.array([len(mesh.guests.ready)])).sum()
-        states = backend.members.regroup(7, admits=True)
+            mesh.join_requests.answer({"name": "the others"})
+            ready = backend.control.all_gather_array(np.array([len(mesh.join_requests.ready)])).sum()
+        states = backend.members.reconfigure(7, admits=True)
         assert states == [(0, 7), (1, 7), (2, None), (3, None)]
         return [rank for rank, _ in states], exchange(backend)[:2]
 
@@ -159,7 +159,7 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
         read = mesh._read
         mesh._read = lambda rank: stand_still() or read(rank)
         with pytest.raises(SystemExit) as end:
-            backend.members.regroup("here") if where == "agrees" else stand_still() or exchange(backend)
+            backend.members.reconfigure("here") if where == "agrees" else stand_still() or exchange(backend)
         return end.value.code
 
     assert run(3, work) == [LEFT_OUT if rank == late else 2 for rank in range(3)]

@@ -151,7 +151,7 @@ def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]
     hvd.init()
     control, for_tensors = create_control_planes(hvd)
     backend = HorovodBackend(hvd, for_tensors)
-    backend.place_on_host = hvd.local_rank(), hvd.local_size()
+    backend.local_rank_and_size = hvd.local_rank(), hvd.local_size()
     return control, backend
 
 

@@ -75,7 +75,7 @@ class ElasticHorovod:
             self._hvd.init()
             self._connections = self._find_connections() - before
         except Exception as error:
-            self._mesh.note_broken()
+            self._mesh.mark_broken()
             raise ConnectionError(f"Horovod does not start: {error}") from error
 
     def _find_connections(self) -> set[tuple[int, object, object]]:

@@ -29,7 +29,7 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
     control = MpiControlPlane(mpi.COMM_WORLD.Dup())
     # Tensors use their own communicator: a rank may announce its exit while the others wait for it in an all-reduce.
     comm = mpi.COMM_WORLD.Dup()
-    _warn_of_lost_cores(control.rank)
+    _warn_of_core_binding(control.rank)
 
     def all_reduce_array(array: np.ndarray) -> np.ndarray:
         total = np.empty_like(array)
@@ -57,7 +57,7 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     transport = ElasticMpiTransport(mpi, mesh, control)
     backend = HostBackend("mpi", control, transport)
     backend.members = Membership(mesh, backend.reconnect, stop=transport.stop)
-    _warn_of_lost_cores(mesh.rank)
+    _warn_of_core_binding(mesh.rank)
     return control, backend
 
 
@@ -75,15 +75,15 @@ def _import_mpi() -> ModuleType:
     return MPI
 
 
-def _warn_of_lost_cores(rank: int) -> None:
-    if rank == 0 and cores_lost():
+def _warn_of_core_binding(rank: int) -> None:
+    if rank == 0 and is_bound_to_one_core():
         _log.warning(
             "mpirun binds each process to one core, which all of TensorFlow's threads must share. Start it with "
             "`mpirun --bind-to none ...`, or by `tfdist run`."
         )
 
 
-def cores_lost() -> bool:
+def is_bound_to_one_core() -> bool:
     """Whether this process is bound to one of several cores, which is mpirun's default for up to two processes."""
     mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return mine == 1 and (os.cpu_count() or 1) > 1

@@ -74,7 +74,7 @@ class ElasticMpiTransport(MpiTransport):
             self._shrink()
         self.rank, self.size = self._comm.Get_rank(), self._comm.Get_size()
         if self.size != len(ranks):
-            self._mesh.note_broken()
+            self._mesh.mark_broken()
             raise ConnectionError(f"MPI reaches {self.size} ranks, where {len(ranks)} are left.")
 
     def _shrink(self) -> None:
@@ -88,7 +88,7 @@ class ElasticMpiTransport(MpiTransport):
         try:
             return list(self._wait(lambda: self._mpi.Request.Testsome(requests)))
         except (self._mpi.Exception, ConnectionError) as error:
-            self._mesh.note_broken()
+            self._mesh.mark_broken()
             self._comm.Revoke()
             for request in filter(None, requests):  # or MPI could write into a buffer that is reused
                 with contextlib.suppress(self._mpi.Exception):

@@ -50,10 +50,10 @@ class PlanRunner:
         """Runs a schedule in place on a 1-D array, together with the other ranks of its plan."""
         flow = self.begin(schedule, array)
         while flow.left:
-            self.go_on()
+            self.progress()
 
     def begin(self, schedule: RankSchedule, array: np.ndarray) -> Flow:
-        """Like `run`, without blocking: call `go_on` until the flow has no messages left."""
+        """Like `run`, without blocking: call `progress` until the flow has no messages left."""
         # Powers of two, so that buckets of nearly the same size share their buffers.
         scratch = self._pool.take(1 << (schedule.added - 1).bit_length(), array.dtype)
         flow = Flow(schedule, array, scratch)
@@ -64,7 +64,7 @@ class PlanRunner:
         self._send()
         return flow
 
-    def go_on(self) -> None:
+    def progress(self) -> None:
         """Waits for some message to complete, and starts those that depend on it."""
         done = sorted(self._transport.wait_some(self._requests))
         # Infinities and NaNs must propagate to every rank's result, without a warning here.

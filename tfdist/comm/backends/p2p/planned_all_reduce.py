@@ -16,7 +16,7 @@ class PlannedAllReduce:
     """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all ranks."""
 
     def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
-        self._runner, self.go_on = runner, runner.go_on
+        self._runner, self.progress = runner, runner.progress
         cache = functools.lru_cache(_MAX_CACHED_PLANS)
         self._schedule_for = cache(lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize))
 
@@ -26,5 +26,5 @@ class PlannedAllReduce:
         return array
 
     def begin(self, array: np.ndarray) -> Flow:
-        """Starts an all-reduce without blocking: call `go_on` until the flow has no messages left."""
+        """Starts an all-reduce without blocking: call `progress` until the flow has no messages left."""
         return self._runner.begin(self._schedule_for(array.size, array.itemsize), array)

@@ -35,11 +35,11 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     """Like `connect`, for an elastic job; GPU tensors pass through the host."""
-    backend = create_elastic_engine(connect_members(launch))
+    backend = create_elastic_backend(connect_members(launch))
     return backend.control, backend
 
 
-def create_elastic_engine(mesh: ElasticMesh) -> HostBackend:
+def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
     """Creates the backend of an elastic job; that of a joining worker has no peers yet."""
     backend = _create_backend(mesh, [mesh.rank] if mesh.is_joining else None)
     backend.members = Membership(mesh, backend.reconnect)

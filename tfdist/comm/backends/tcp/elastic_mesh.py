@@ -50,7 +50,7 @@ class ElasticMesh(Mesh):
     Attributes:
         epoch: The number of completed agreements.
         is_broken: Whether a rank was lost since the last one.
-        guests: The workers that have asked this rank to join.
+        join_requests: The workers that have asked this rank to join.
     """
 
     pause_s = 0.005  # short, since a running job is waiting
@@ -70,7 +70,7 @@ class ElasticMesh(Mesh):
             self._alarm.register(self._wakeup_reader, select.EPOLLIN)
             self.alarm = self._alarm.fileno()
         super().__init__(rank, addresses, timeout_s)
-        self.guests = JoinRequests(self._accepted)
+        self.join_requests = JoinRequests(self._accepted)
 
     def _rendezvous(self, timeout_s: float) -> dict[int, socket.socket]:
         self._job = zlib.crc32(self._addresses[0].encode())  # the other addresses may change
@@ -97,7 +97,7 @@ class ElasticMesh(Mesh):
     def check_peers(self, awaited: Collection[int] = ()) -> None:
         """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it is `awaited`."""
         if self.is_evicted(unless_broken=True) or self.is_broken or self._ended.intersection(awaited):
-            self.note_broken()
+            self.mark_broken()
             raise ConnectionError("A rank has exited, or has lost another one.")
 
     def is_evicted(self, *, unless_broken: bool = False) -> bool:
@@ -107,7 +107,7 @@ class ElasticMesh(Mesh):
             while ranks := readable(watched, 0):
                 # A "stop" of an earlier epoch is ignored.
                 if not (message := self._read(ranks[0])) or ("stop" in message and message["epoch"] == self.epoch):
-                    self.note_broken()
+                    self.mark_broken()
         return self._is_evicted
 
     def leave_group(self) -> None:
@@ -115,7 +115,7 @@ class ElasticMesh(Mesh):
         with self._read_lock:
             self._send(self._watched, {"leave": True})
 
-    def note_broken(self) -> None:
+    def mark_broken(self) -> None:
         if not self.is_broken:
             self.is_broken = True
             self._wakeup_writer.send(b"!")  # wakes the other threads
@@ -136,7 +136,7 @@ class ElasticMesh(Mesh):
     # Agreement ---------------------------------------------------------------------------------------------------------------
 
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
-        """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.regroup`.
+        """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.reconfigure`.
 
         Returns:
             The `state` of each mesh rank. Joining workers come last, with None, so that the first rank has state to send them.
@@ -153,9 +153,9 @@ class ElasticMesh(Mesh):
                 raise EvictedError(f"The other ranks continue without rank {self.rank}, which was unreachable or too slow.")
             leader = min([self.rank, *self._watched])
             report = {"news": state, "epoch": self.epoch, "channel": self._next_channel, "ended": sorted(self._ended)}
-            report["guests"] = dict(self.guests.ready) if admits else None
+            report["guests"] = dict(self.join_requests.ready) if admits else None
             membership = self._lead(report) if leader == self.rank else self._follow(leader, report)
-        self.guests.admit(membership["guests"], membership)
+        self.join_requests.admit(membership["guests"], membership)
         return self._apply(membership, [int(rank) for rank in membership["guests"]])
 
     def _lead(self, report: Message) -> Message | None:
@@ -164,7 +164,7 @@ class ElasticMesh(Mesh):
         while missing := self._watched.keys() - self._reports.keys():
             ranks = readable({rank: self._watched[rank] for rank in missing}, _POLL_MS)
             if not ranks and time.monotonic() > end_s:  # with unread messages, this rank may be the late one
-                self._leave_out(missing)
+                self._evict_stragglers(missing)
             for rank in ranks:
                 self._read(rank)
                 if self._is_evicted:
@@ -195,10 +195,10 @@ class ElasticMesh(Mesh):
                     self._evict([rank for rank in self._watched if str(rank) not in message["list"]])
                     return message
             elif time.monotonic() > end_s:
-                self._leave_out([leader])
+                self._evict_stragglers([leader])
         return None
 
-    def _leave_out(self, ranks: Collection[int]) -> None:
+    def _evict_stragglers(self, ranks: Collection[int]) -> None:
         _log.warning("Evicting stragglers after %g s: %s.", self.patience_s, self.describe(ranks))
         self._evict(ranks)
         self._ended |= set(ranks)
@@ -223,7 +223,7 @@ class ElasticMesh(Mesh):
                 self._watched |= self._watch(self.open(new, _ENTER_S))
             except TimeoutError as error:
                 self._ended |= set(new)  # so that they do not count against the quorum
-                self.note_broken()
+                self.mark_broken()
                 raise ConnectionError(str(error)) from error
         states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(map(int, membership["guests"]))
         return dict(sorted(states.items(), key=lambda each: (each[1] is None, each[0])))

@@ -128,7 +128,7 @@ class Mesh:
             connection.close()
             self._opened.remove(connection)
 
-    def note_broken(self) -> None:
+    def mark_broken(self) -> None:
         """Records that a connection to a rank is broken."""
 
     def close(self) -> None:

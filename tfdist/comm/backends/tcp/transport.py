@@ -83,7 +83,7 @@ class TcpTransport(Transport):
         else:
             self._mesh.check_peers()
             if now_s - self._progress_s > self._mesh.patience_s:
-                self._mesh.note_broken()
+                self._mesh.mark_broken()
                 raise ConnectionError("A rank has kept the others waiting for too long.")
         for fd, events in ready:
             if events & ~select.POLLOUT:
@@ -143,5 +143,5 @@ class _Link:
         return True
 
     def _broken(self, reason: str) -> ConnectionError:
-        self._mesh.note_broken()
+        self._mesh.mark_broken()
         return CommunicationError(f"The connection to {self._mesh.describe([self._rank])} is broken: {reason}.")

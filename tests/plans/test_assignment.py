@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tfdist.plans.deal import deal
+from tfdist.plans.assignment import assign_to_ranks
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from tfdist.plans.deal import deal
     ],
 )
 def test_assignments(costs, ranks, expected):
-    assert deal(costs, ranks) == expected
+    assert assign_to_ranks(costs, ranks) == expected
 
 
 def busiest(costs, ranks, found):
@@ -29,5 +29,5 @@ def busiest(costs, ranks, found):
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
 def test_the_highest_load_is_within_grahams_bound(costs, ranks):
     best = min(busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs)))
-    new = busiest(costs, ranks, deal(costs, ranks))
+    new = busiest(costs, ranks, assign_to_ranks(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9

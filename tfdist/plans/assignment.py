@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 
-def deal(costs: Sequence[float], ranks: int) -> list[int]:
+def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
     """Assigns each item to a rank; the highest load is at most 4/3 - 1/(3 ranks) times the optimum.
 
     ```
