@@ -124,10 +124,11 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             return super()._update_replica(update_fn, value, **kwargs)
         # In local steps a teacher follows its own student, though its weights look as if an optimizer updated them.
         # A scalar that a step stores in a `tf.Variable` is trainable by default.
-        may_differ = step.is_isolated or not self.trainable or self.shape.rank == 0
+        is_isolated = self._distribute_strategy.extended.group.is_isolated
+        may_differ = is_isolated or not self.trainable or self.shape.rank == 0
         if may_differ or (is_local is None and not self._distribute_strategy.pipelined and _is_random(value)):
             step.written.setdefault(id(self), self)
-            if step.is_isolated and not self.trainable:  # no other rank's samples make up for an empty shard
+            if is_isolated and not self.trainable:  # no other rank's samples make up for an empty shard
                 return _update_unless_empty(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
         elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
             step.assigned_weights.setdefault(id(self), self)
