@@ -151,7 +151,7 @@ def train(engine: str, folder: pathlib.Path) -> None:
 
     import tfdist
 
-    strategy = tfdist.distribute(communicator="auto" if engine == "mpi" else engine, elastic=True)
+    strategy = tfdist.distribute(communicator={"mpi": "auto", "tensorflow": "tcp"}.get(engine, engine), elastic=True)
     steps = Steps(folder, dies=strategy.rank == 2)
     model, x, y = make_model()
     model.compile(keras.optimizers.SGD(0.001), keras.losses.SparseCategoricalCrossentropy(from_logits=True))

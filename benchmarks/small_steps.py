@@ -110,7 +110,7 @@ def make_fit(side):
 
         if side == "tfdist-tensorflow":
             set_cluster()
-        strategy = tfdist.HierarchicalStrategy(communicator=side.partition("-")[2])
+        strategy = tfdist.HierarchicalStrategy(communicator=side.partition("-")[2].replace("tensorflow", "tcp"))
         rank, scope = strategy.rank, strategy.scope()
     elif side == "keras-twice":
         rank, batch = int(os.environ["OMPI_COMM_WORLD_RANK"]), BATCH // 2

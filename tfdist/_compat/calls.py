@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from types import FrameType, GeneratorType
 from typing import Any
 
@@ -29,7 +29,7 @@ class Call:
         callbacks: Keras's list of all callbacks; None until Keras has created it.
     """
 
-    def __init__(self, method: str, model: keras.Model, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, method: str, model: keras.Model, arguments: MutableMapping[str, Any]) -> None:
         self.method, self.model, self.arguments = method, model, arguments
         self.epochs: Any = None
         self.is_silenced = False

@@ -11,9 +11,9 @@ from tfdist.compression.power_sgd import PowerSGD as PowerSGD
 from tfdist.errors import InvalidArgumentError
 
 COMPRESSORS: dict[str, Callable[[], Compressor]] = {
-    "none": lambda: CastCompressor(tf.float32),
-    "fp16": lambda: CastCompressor(tf.float16),
-    "bf16": lambda: CastCompressor(tf.bfloat16),
+    "none": lambda: CastCompressor("none", tf.float32),
+    "fp16": lambda: CastCompressor("fp16", tf.float16),
+    "bf16": lambda: CastCompressor("bf16", tf.bfloat16),
     "int8": Int8Compressor,
 }
 """The elementwise compressors, by the name that `compression=` takes."""

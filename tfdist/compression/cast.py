@@ -16,7 +16,7 @@ class CastCompressor(Compressor):
     "bf16" has the range of float32 and 8 bits of precision. NaN and infinity are kept. "none" is the identity.
 
     Example:
-        >>> compressor = CastCompressor(tf.bfloat16)
+        >>> compressor = CastCompressor("bf16", tf.bfloat16)
         >>> compressor.decode(compressor.encode(tf.constant([[1.0, 3.14159]])), 2).numpy().tolist()
         [[1.0, 3.140625]]
 
@@ -25,8 +25,8 @@ class CastCompressor(Compressor):
         float32, since Gloo adds halves in software, and rounding once is more exact than rounding in every round.
     """
 
-    def __init__(self, dtype: tf.DType) -> None:
-        self._dtype = dtype
+    def __init__(self, name: str, dtype: tf.DType) -> None:
+        self.name, self._dtype = name, dtype
         self.divide_first = dtype != tf.float32
 
     def encode(self, x: tf.Tensor) -> tf.Tensor:

@@ -29,6 +29,7 @@ class Int8Compressor(Compressor):
         Seide et al. 2014, "1-bit stochastic gradient descent", section 3, for error feedback. Here eight bits, scaled by row.
     """
 
+    name = "int8"
     keeps_error = True
 
     def encode(self, x: tf.Tensor) -> tf.Tensor:

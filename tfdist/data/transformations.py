@@ -9,7 +9,7 @@ from tfdist.arguments import check_number
 from tfdist.data.datasets.chain import sources
 from tfdist.state.host_variable import host_variable
 
-_ONE_TO_ONE = ("MapDataset", "PrefetchDataset", "OptionsDataset")
+_ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
 
 
 def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
@@ -104,6 +104,6 @@ def steps_of(dataset: tf.data.Dataset) -> int | None:
     for inner in sources(dataset):
         if hasattr(inner, "tfdist_ramp"):
             return inner.tfdist_ramp.steps
-        if not any(name in type(inner).__name__ for name in _ONE_TO_ONE):
+        if type(inner).__name__.lstrip("_") not in _ONE_TO_ONE:
             break
     return None

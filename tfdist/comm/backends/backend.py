@@ -29,7 +29,7 @@ class Backend(abc.ABC):
         transport: Point-to-point messages, on which plans run; None if it has none.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The host of each rank, if TensorFlow is to connect the GPUs; else empty.
-        local_rank_and_size: The local rank and local size, if any message would initialize TensorFlow and so fix its GPUs; else None.
+        local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow and fix its GPUs; else None.
     """
 
     name: str

@@ -120,7 +120,7 @@ class _StandbyCallback(keras.callbacks.Callback):
         self._epoch: int | None = None
         self._last_epoch_end: tuple[int, tuple[Any, ...], dict[str, object]] = (-1, (), {})
 
-    def dispatch(self, hook: str, *args: object, **kwargs: object) -> None:
+    def dispatch(self, hook: str, *args: Any, **kwargs: object) -> None:
         """Forwards a hook if active, and otherwise records what a failover needs."""
         if self._is_active:
             getattr(self._callback, hook)(*args, **kwargs)
