@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tests.errors import refused
 from tests.training import mlp, some_data
-from tfdist._compat.optimizers.slots import forget
+from tfdist._compat.optimizers.slots import reset_moments
 from tfdist.callbacks import LearningRateWarmup, OptimizerHandover, OptimizerRestart
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
@@ -64,7 +64,7 @@ def test_a_restart_keeps_the_share():
     optimizer = RMSpropToSGD(0.1)
     optimizer.build([tf.Variable(1.0)])
     optimizer.sgd_share.assign(0.5)
-    assert forget(optimizer, tf.distribute.get_strategy(), None, ())
+    assert reset_moments(optimizer, tf.distribute.get_strategy(), None, ())
     assert float(optimizer.sgd_share.numpy()) == 0.5
 
 

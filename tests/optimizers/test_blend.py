@@ -9,7 +9,7 @@ from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.learning_rate import rate_variable
-from tfdist._compat.optimizers.slots import forget
+from tfdist._compat.optimizers.slots import reset_moments
 from tfdist.callbacks import GradientNoise, LearningRateWarmup
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -75,7 +75,7 @@ def test_rates_noise_and_restarts_reach_both():
         np.testing.assert_allclose(weight, theirs, atol=1e-7)
     blend = with_share(0.5)
     fitted(blend)
-    assert len(forget(blend, HierarchicalStrategy(), None, ())) == 4 * 3  # a velocity, and two moments
+    assert len(reset_moments(blend, HierarchicalStrategy(), None, ())) == 4 * 3  # a velocity, and two moments
     assert int(blend.second_optimizer.iterations.numpy()) == 0
     first, second = (float(rate_variable(each).numpy()) for each in (blend.inner_optimizer, blend.second_optimizer))
     blend.learning_rate = 100 * first  # as a callback does, between two steps

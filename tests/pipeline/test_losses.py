@@ -14,7 +14,7 @@ from tfdist.pipeline import PipelineModel
 
 ROWS = 24  # each rank has whole pairs of samples
 X, ONE_HOT, CLASSES = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32"), *(LOSSES[n]()[1][:ROWS] for n in (
-    "a value a row", "ignored labels"
+    "per sample", "ignored labels"
 ))  # fmt: skip
 CASES = {
     "one number": (lambda: dice, ONE_HOT, None),
