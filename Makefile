@@ -87,6 +87,7 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 	./tools/environment.sh $(PYTHON) .venv-oldest oldest,test
 
 .venv-oldest/tested: .venv-oldest/ready docker/horovod_wheel.sh
+	.venv-oldest/bin/python -m pip install --quiet -e '.[grain]'
 	./tools/horovod.sh .venv-oldest
 	touch $@
 

@@ -120,7 +120,7 @@ def test_the_same_on_every_replica_as_of_one_device():
                 loss = tf.reduce_mean((self(x, training=True) - y) ** 2)
             gradients = tape.gradient(loss, self.trainable_variables)
             self.optimizer.apply_gradients(zip(gradients, self.trainable_variables, strict=True))
-            return {}
+            return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
     for optimizer, batches in ((keras.optimizers.SGD, 1), (lambda rate: GradientAccumulation(keras.optimizers.SGD(rate), 2), 2)):
         with strategy.scope():

@@ -153,7 +153,7 @@ class TwoOptimizers(keras.Model):
         pairs = list(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights))
         self.optimizer.apply_gradients(pairs)
         self.second.apply_gradients(pairs[-2:])
-        return {}
+        return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
 
 def with_two_optimizers():
@@ -230,7 +230,7 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
         history = model.fit(data, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=[resume, *callbacks, follow]).history
     except InterruptedError:
         return None
-    logs = {key: [float(value) for value in values] for key, values in history.items() if key != "step_time_s"}
+    logs = {key: [float(value) for value in values] for key, values in history.items() if key not in ("step_time_s", "batches")}
     return {
         "steps": len(steps),
         "weights": weights_of(model),

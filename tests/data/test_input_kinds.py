@@ -256,8 +256,9 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
     x, y = np.random.default_rng(0).normal(size=(2, 16, 3)).astype("float32")
 
     def trained(shuffle):
-        # Keras 3 makes the weights when it knows the data; Keras 2 cannot on several ranks.
-        model = keras.Sequential([*([] if KERAS_3 else [keras.Input((3,))]), L.Dense(3, kernel_initializer="ones")])
+        # Keras 2 cannot build a model from the data on several ranks, nor can Keras 3.15 from padded batches.
+        is_built_by_fit = KERAS_3 and not (keras.__version__.startswith("3.15") and shuffle is SHUFFLED["padded"])
+        model = keras.Sequential([*([] if is_built_by_fit else [keras.Input((3,))]), L.Dense(3, kernel_initializer="ones")])
         model.compile(keras.optimizers.SGD(0.1, momentum=0.9), "mse")
         model.fit(shuffle(tf.data.Dataset.from_tensor_slices((x, y))), epochs=2, shuffle=False, verbose=0)
         return np.concatenate([each.ravel() for each in model.get_weights()])

@@ -146,10 +146,9 @@ def pairs(count=ROWS):
     return grain.MapDataset.range(count).shuffle(seed=1).map(fetch), fetched
 
 
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
+@pytest.mark.skipif(not (KERAS_3 and importlib.util.find_spec("grain")), reason="needs grain, which Keras 2 does not take")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_datasets():
-    pytest.importorskip("grain")
     strategy = HierarchicalStrategy()
     with alone():
         expected = trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False)
@@ -217,9 +216,8 @@ def grain_batches():
     return grain.MapDataset.range(len(x)).shuffle(seed=1).map(lambda number: (x[number], y[number])).batch(12)
 
 
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 takes no grain datasets")
+@pytest.mark.skipif(not (KERAS_3 and importlib.util.find_spec("grain")), reason="needs grain, which Keras 2 does not take")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_resumes():
-    pytest.importorskip("grain")
     check_resumes(lambda: {"x": grain_batches(), "shuffle": False})
     check_resumes(lambda: {"x": grain_batches().repeat(), "steps_per_epoch": 3, "shuffle": False}, "-endless")

@@ -72,7 +72,7 @@ def test_weights_that_an_optimizer_updates_are_not_reduced_again():
 
     def noting(step, *args):
         publish_variables(step, *args)
-        sent.append((len(step.by_hand), sum(variable.trainable for variable in step.written.values())))
+        sent.append((len(step.assigned_weights), sum(variable.trainable for variable in step.written.values())))
 
     with mock.patch.object(runner, "publish_variables", noting):
         train(HierarchicalStrategy(), Perturbed)

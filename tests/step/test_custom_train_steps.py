@@ -129,7 +129,7 @@ class LossOfSamples(CustomStep):
         with tf.GradientTape() as tape:
             losses = 0.1 * self.losses_of((self(data, training=True) - data) ** 2)
         apply_gradients(self.optimizer, tape, losses, self.trainable_weights)
-        return {}
+        return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
 
 class LossOfPixels(LossOfSamples):
@@ -169,7 +169,7 @@ class ForReplicas(CustomLoss):
             loss = tf.reduce_mean(per_sample) * (1.0 / tf.distribute.get_strategy().num_replicas_in_sync)
             loss += tf.nn.compute_average_loss(per_sample, global_batch_size=BATCH)
         apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
-        return {}
+        return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
 
 MODELS = [

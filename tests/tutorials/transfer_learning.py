@@ -32,6 +32,8 @@ def train(strategy):
         model.compile(keras.optimizers.Adam(0.02), loss, metrics=[keras.metrics.BinaryAccuracy()])
     first = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history["loss"]
     base.trainable = True
+    if keras.__version__.startswith("3.15"):  # it overrides `training=False`, and each replica would have batch statistics
+        base.layers[1].trainable = False
     with strategy.scope():
         model.compile(keras.optimizers.Adam(1e-3), keras.losses.BinaryCrossentropy(from_logits=True))
     second = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history["loss"]

@@ -84,14 +84,19 @@ class InitialValues:
         variables = replicated(variables)
         if self._group.active_world.size == 1 or not variables:
             return
-        # Keras numbers layers in order of creation, and a rank may have created other models too.
-        names = [re.sub(r"_\d+", "", variable.name) for variable in variables]
-        shapes = ", ".join(f"{name} {tuple(variable.shape)}" for name, variable in zip(names, variables, strict=True))
+        shapes = ", ".join(f"{_portable_name(variable)} {tuple(variable.shape)}" for variable in variables)
         self._group.barrier(lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}")
         for variable in variables:
             total = total_of(variable)
             value = first_copy(variable) if total is None else total
             assign(variable, self._group.broadcast_array(value.numpy()))
+
+
+def _portable_name(variable: tf.Variable) -> str:
+    """A name that is equal on all ranks: Keras numbers layers as it creates them, and 3.15 loads a model without its own scope."""
+    name = re.sub(r"_\d+", "", variable.name)
+    is_slot = getattr(variable, "tfdist_slot_of", None) is not None  # whose name holds the whole path of its weight
+    return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])
 
 
 def _fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
