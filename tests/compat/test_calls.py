@@ -61,3 +61,13 @@ def test_a_model_may_override_fit():
     plain.fit(X, X[:, :1], batch_size=4, shuffle=False, verbose=0)
     for ours, theirs in zip(model.get_weights(), plain.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
+
+
+def test_a_model_with_its_own_fit_need_not_be_compiled():
+    class Uncompiled(keras.Model):
+        def fit(self, dataset):
+            return [batch.numpy().tolist() for batch in self.distribute_strategy.experimental_distribute_dataset(dataset)]
+
+    with tfdist.HierarchicalStrategy(["CPU:0"]).scope():
+        model = Uncompiled()
+    assert model.fit(tf.data.Dataset.range(4).batch(2)) == [[0, 1], [2, 3]]

@@ -123,8 +123,9 @@ class OptimizerSharding(PartitionedUpdater):
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         if trains:
-            shard(call.model.optimizer)
-            self.release(call.model.optimizer)
+            optimizer = getattr(call.model, "optimizer", None)  # a model with its own `fit` may never be compiled
+            shard(optimizer)
+            self.release(optimizer)
 
 
 def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:

@@ -39,7 +39,11 @@ class Component:
         """After they have shared their seeds."""
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
-        """Before a Keras method reads a dataset, and before `train_on_batch`."""
+        """Before a Keras method reads a dataset."""
+
+    def on_train_on_batch(self, call: Call) -> None:
+        """Before `train_on_batch`, which on Keras 3 reads none."""
+        self.on_call_begin(call, trains=True)
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         """After a `fit`. If an error has ended it, other ranks may not be there."""
@@ -162,10 +166,11 @@ class Updater(Component):
     """Supplies the update phase, and publishes its result. By default every rank updates every variable.
 
     Attributes:
+        is_partitioned: Whether variables have owners.
         place: This rank's index among the owners of variables.
     """
 
-    place = 0
+    is_partitioned, place = False, 0
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int] | None:
         """The place of the rank that updates each variable; None if every rank updates all."""

@@ -27,6 +27,8 @@ class PartitionedUpdater(Updater):
         groups: Disjoint groups of ranks, each of which holds the whole state, partitioned in the same way.
     """
 
+    is_partitioned = True
+
     def __init__(self, runner: StepRunner, groups: Sequence[Sequence[int]]) -> None:
         self._runner, self._group = runner, runner.group
         self._first, self._copies = list(groups[0]), len(groups)
@@ -51,13 +53,13 @@ class PartitionedUpdater(Updater):
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
-        is_partitioned = any(isinstance(placement_of(held), Owned) for held, _ in self._held(optimizer))
-        if is_partitioned:
+        is_released = any(isinstance(placement_of(held), Owned) for held, _ in self._held(optimizer))
+        if is_released:
             self._gather(held for held, _ in self._held(optimizer))
         try:
             yield
         finally:
-            if is_partitioned:  # also if the disk is full: the next step updates only a part of the state
+            if is_released:  # also if the disk is full: the next step updates only a part of the state
                 self.release(optimizer)
 
     def _rows(self, variable: tf.Variable) -> list[slice]:

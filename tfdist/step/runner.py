@@ -1,4 +1,4 @@
-"""The owner of the training step: compute, exchange, commit, update, publish."""
+"""The owner of the training step: compute, exchange, update, publish, commit."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, current_call, is_trained_on
+from tfdist._compat.calls import Call, current_call, is_running, is_trained_on
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.layers import finalize_layers
 from tfdist._compat.variables import all_variables, first_copy, unwrap
@@ -56,9 +56,10 @@ class Preflight:
     def before_train_on_batch(self, call: Call) -> None:
         """Prepares a step that reads no dataset."""
         if Feature.SHARDING in self._runner.features:
-            check_compatible({Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3}, optimizer_features(call.model.optimizer))
+            optimizer = getattr(call.model, "optimizer", None)
+            check_compatible({Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3}, optimizer_features(optimizer))
         for component in self._runner.components:
-            component.on_call_begin(call, trains=True)
+            component.on_train_on_batch(call)
 
     def before_dataset(self, dataset: tf.data.Dataset | None) -> None:
         """Compares the ranks before a dataset is read, and gives all the same weights."""
@@ -115,10 +116,12 @@ class Preflight:
     def _check_features(self, model: keras.Model, *, trains: bool) -> None:
         features = {**model_features(model), Feature.MULTI_PROCESS: self._strategy.size > 1}
         if trains:
-            features |= optimizer_features(model.optimizer)
+            features |= optimizer_features(getattr(model, "optimizer", None))
             features[Feature.POWER_SGD] = isinstance(self._settings["compression"], dict) and self._settings["compression"]
-        else:
-            features.pop(Feature.FEDERATED, None)
+        if not is_running():  # a model's own `fit` is a custom training loop, whose steps are never local or repeated
+            features |= {Feature.ELASTIC: None, Feature.STALE_GRADIENTS: None}
+        if not (trains and is_running()):
+            features[Feature.FEDERATED] = None
         check_compatible(features)
 
     def _are_optimizers_alike(self, call: Call) -> bool:

@@ -30,7 +30,7 @@ def reduce_to_owners(gradients: Sequence[Gradient], variables: Sequence[tf.Varia
 def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient | None]:
     """The same across replicas, with None in place of zeros. In a custom training loop every rank updates all variables."""
     runner = runner_of(strategy)
-    if current_call() is None or runner.updater.owners([]) is None:
+    if current_call() is None or not runner.updater.is_partitioned:
         return _all_reduce(strategy, pairs)
     found = zip(runner.exchange(pairs, to_owners=True), pairs, strict=True)
     return [

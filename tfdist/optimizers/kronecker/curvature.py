@@ -132,7 +132,7 @@ class Curvature:
 
     def _update_inverses(self, distribution: tf.distribute.Strategy, blocks: Sequence[Block], damping: tf.Tensor) -> None:
         runner = runner_of(distribution)
-        if _updater(distribution).owners([]) is not None:
+        if _updater(distribution).is_partitioned:
             for block in self._owned:
                 self._store_inverses(block, self._invert(block, damping))
             return
@@ -165,7 +165,7 @@ class Curvature:
 
 def sum_over_owners(distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
     """Sums a value over the ranks that each preconditioned some layers; called in cross-replica context."""
-    if _updater(distribution).owners([]) is None:
+    if not _updater(distribution).is_partitioned:
         return value
     return _updater(distribution).sum_over_owners(distribution.experimental_local_results(value)[0])
 

@@ -11,7 +11,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, optimizers_of, unwrap
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.state.placement import PER_RANK, placement_of, REPLICATED, set_placement
+from tfdist.state.placement import PARTIAL, PER_RANK, placement_of, REPLICATED, set_placement
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
 from tfdist.step.features import optimizer_features
@@ -45,7 +45,10 @@ class WeightAveraging(LocalStepPolicy):
         self._weights = [unwrap(weight) for weight in model.trainable_weights]
         self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
         for optimizer in optimizers_of(model):
-            check_compatible({Feature.LOCAL_WEIGHTS: type(self._sync).__name__}, optimizer_features(optimizer))
+            features = {**optimizer_features(optimizer), Feature.LOCAL_WEIGHTS: type(self._sync).__name__}
+            if not any(placement_of(slot) is PARTIAL for slot in optimizer_state(optimizer)):
+                features[Feature.DGC] = None  # where all layers are below `dense_below`, it is momentum SGD
+            check_compatible(features)
             set_placement([slot for slot in optimizer_state(optimizer) if placement_of(slot) is REPLICATED], PER_RANK)
         self._has_local_slots = True
         outers, parts = self._outers.get(model, []), self._fragments()

@@ -89,10 +89,10 @@ class LocalStepPolicy(SyncPolicy):
         self._was_interrupted = False
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
-        if call.method == "train_on_batch":
-            self.before_synchronous_step()
-        else:
-            self.synchronize()
+        self.synchronize()
+
+    def on_train_on_batch(self, call: Call) -> None:
+        self.before_synchronous_step()
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._is_stepping, self._was_interrupted = False, not completed
