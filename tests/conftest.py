@@ -102,6 +102,8 @@ OLDEST = (
 )
 # What everything else stands on.
 EVERY_LAYOUT = ("comm/backends/", "comm/reducers/")
+# The product's main case: 2 processes with 2 devices each.
+MOST_DEVICES = ("step/test_training.py::test_training[",)
 KERAS_3 = importlib.metadata.version("keras") >= "3"
 
 
@@ -110,6 +112,7 @@ def rest(items):
 
     ```
     both stacks     all layouts of a test of several ranks but one, which has the most processes, and each the fewest devices
+                    (on the current stack, the most for `MOST_DEVICES`)
     addons stack    all tests of several ranks of a file but the first; and what stands below Keras
     ```
     """
@@ -122,6 +125,8 @@ def rest(items):
             tests.setdefault(place.partition("[")[0], []).append((layout, item))
     for layouts in tests.values():
         layout, taken = min(layouts, key=lambda each: (-each[0].processes, each[0].devices))
+        if KERAS_3 and taken.nodeid.removeprefix("tests/").startswith(MOST_DEVICES):
+            layout, taken = max(layouts, key=lambda each: (each[0].processes, each[0].devices))
         yield from (item for _, item in layouts if item is not taken)
         if not KERAS_3 and layout.processes > 1:
             if taken.path in files:

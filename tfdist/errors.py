@@ -58,7 +58,14 @@ class LaunchError(TfdistError, RuntimeError):
 
 
 class RankMismatchError(TfdistError, RuntimeError):
-    """The ranks of a job disagree on what they do, on their settings or on their data."""
+    """The ranks of a job disagree on what they do, on their settings or on their data; or one has left.
+
+    Example:
+        >>> try:
+        ...     history = model.fit(x, y, verbose=0)
+        ... except tfdist.RankMismatchError as error:  # on all ranks
+        ...     print(error)
+    """
 
 
 class CommunicationError(TfdistError, ConnectionError):
