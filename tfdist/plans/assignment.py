@@ -12,7 +12,7 @@ def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
     ```
 
     Example:
-        >>> deal([8, 7, 6, 5, 4], ranks=2)
+        >>> assign_to_ranks([8, 7, 6, 5, 4], ranks=2)
         [0, 1, 1, 0, 0]
 
     Reference:
