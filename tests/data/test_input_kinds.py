@@ -256,8 +256,9 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
     x, y = np.random.default_rng(0).normal(size=(2, 16, 3)).astype("float32")
 
     def trained(shuffle):
-        # Keras 2 cannot build a model from the data on several ranks, nor can Keras 3.15 from padded batches.
-        is_built_by_fit = KERAS_3 and not (keras.__version__.startswith("3.15") and shuffle is SHUFFLED["padded"])
+        # Keras 2 cannot build a model from the data on several ranks, nor can Keras 3.15 from samples of unknown length.
+        has_length = shuffle in (SHUFFLED["samples"], SHUFFLED["looked at"])
+        is_built_by_fit = KERAS_3 and (has_length or not keras.__version__.startswith("3.15"))
         model = keras.Sequential([*([] if is_built_by_fit else [keras.Input((3,))]), L.Dense(3, kernel_initializer="ones")])
         model.compile(keras.optimizers.SGD(0.1, momentum=0.9), "mse")
         model.fit(shuffle(tf.data.Dataset.from_tensor_slices((x, y))), epochs=2, shuffle=False, verbose=0)
