@@ -153,10 +153,10 @@ class ElasticMesh(Mesh):
                 raise EvictedError(f"The other ranks continue without rank {self.rank}, which was unreachable or too slow.")
             leader = min([self.rank, *self._watched])
             report = {"news": state, "epoch": self.epoch, "channel": self._next_channel, "ended": sorted(self._ended)}
-            report["guests"] = dict(self.join_requests.ready) if admits else None
+            report["joining"] = dict(self.join_requests.ready) if admits else None
             membership = self._lead(report) if leader == self.rank else self._follow(leader, report)
-        self.join_requests.admit(membership["guests"], membership)
-        return self._apply(membership, [int(rank) for rank in membership["guests"]])
+        self.join_requests.admit(membership["joining"], membership)
+        return self._apply(membership, [int(rank) for rank in membership["joining"]])
 
     def _lead(self, report: Message) -> Message | None:
         """Collects the reports and sends the new membership; None if this rank was evicted."""
@@ -176,11 +176,11 @@ class ElasticMesh(Mesh):
         except EvictedError:
             self._send(found, {"out": True})
             raise
-        candidates = [each["guests"] for each in found.values()]
-        guests = {} if None in candidates else {rank: address for each in candidates for rank, address in each.items()}
+        candidates = [each["joining"] for each in found.values()]
+        joining = {} if None in candidates else {rank: address for each in candidates for rank, address in each.items()}
         membership: Message = {name: 1 + max(each[name] for each in found.values()) for name in ("epoch", "channel")}
-        membership |= {"list": {str(rank): each["news"] for rank, each in found.items()}, "guests": guests}
-        membership["addresses"] = {**{str(rank): self._addresses[rank] for rank in found}, **guests}
+        membership |= {"list": {str(rank): each["news"] for rank, each in found.items()}, "joining": joining}
+        membership["addresses"] = {**{str(rank): self._addresses[rank] for rank in found}, **joining}
         self._send(found, membership)
         return membership
 
@@ -225,7 +225,7 @@ class ElasticMesh(Mesh):
                 self._ended |= set(new)  # so that they do not count against the quorum
                 self.mark_broken()
                 raise ConnectionError(str(error)) from error
-        states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(map(int, membership["guests"]))
+        states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(map(int, membership["joining"]))
         return dict(sorted(states.items(), key=lambda each: (each[1] is None, each[0])))
 
     # Joining -----------------------------------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ class ElasticMesh(Mesh):
         """
         membership = self._request({"address": self._addresses[self.rank]})
         try:
-            return self._apply(membership, [int(each) for each in (*membership["list"], *membership["guests"])])
+            return self._apply(membership, [int(each) for each in (*membership["list"], *membership["joining"])])
         except ConnectionError as error:
             raise EvictedError(f"Rank {self.rank} has joined too late: {error}") from error
 
