@@ -43,8 +43,7 @@ def work(rounds: int) -> None:
     from tfdist.comm.backends.communicator import create_communicator
     from tfdist.comm.backends.p2p.measure import measure_network
     from tfdist.comm.backends.p2p.plan_runner import PlanRunner
-    from tfdist.plans.algorithms import PLANS
-    from tfdist.plans.choice import predict_s
+    from tfdist.plans.algorithms import PLANS, predict_s
 
     control, engine = communicator = create_communicator("mpi")
     topology = Topology(control.all_gather_host_names(), (1,) * control.size)

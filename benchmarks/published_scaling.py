@@ -13,8 +13,8 @@ import pathlib
 
 import common
 
+from tfdist.plans.algorithms import profile_of
 from tfdist.plans.buckets import plan_buckets
-from tfdist.plans.choice import profile_of
 from tfdist.plans.cost import Link, Network
 
 SERVERS, GPUS = 128, 4

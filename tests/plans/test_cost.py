@@ -3,8 +3,7 @@ import pytest
 
 from tests.errors import refused
 from tfdist.errors import InvalidArgumentError
-from tfdist.plans.algorithms import PLANS
-from tfdist.plans.choice import choose, predict_s, profile_of
+from tfdist.plans.algorithms import choose, PLANS, predict_s, profile_of
 from tfdist.plans.cost import Link, Network, profile
 from tfdist.plans.ring import ring
 

@@ -8,7 +8,7 @@ from rich.table import Column, Table
 
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import advise, CHANGES, Job, predict_settings, Setting, SYNC_POLICIES
-from tfdist.plans.choice import predict_s
+from tfdist.plans.algorithms import predict_s
 from tfdist.plans.cost import Link, Network
 from tfdist.plans.doubling import doubling_s
 from tfdist.plans.failures import Failures

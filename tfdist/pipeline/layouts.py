@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tfdist.pipeline.partition import partition
 from tfdist.pipeline.schedule import eager_1f1b, FORWARD, Slot
-from tfdist.plans.choice import predict_s
+from tfdist.plans.algorithms import predict_s
 from tfdist.plans.cost import Network
 from tfdist.plans.pipelines import pipelines_of
 from tfdist.plans.waiting import BACKWARD, mean_step_s

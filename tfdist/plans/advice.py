@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from tfdist.plans.choice import predict_s
+from tfdist.plans.algorithms import predict_s
 from tfdist.plans.cost import Link, Network
 from tfdist.plans.waiting import mean_step_s
 

@@ -19,8 +19,7 @@ from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.compression import COMPRESSORS, PowerSGD
 from tfdist.errors import InvalidArgumentError
-from tfdist.plans.algorithms import names_for, PLANS
-from tfdist.plans.choice import choose
+from tfdist.plans.algorithms import choose, names_for, PLANS
 from tfdist.plans.cost import Network
 from tfdist.plans.plan import Plan
 
