@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tfdist.plans.assignment import assign_to_ranks
-from tfdist.plans.owner_buckets import plan_owner_buckets
+from tfdist.plans.buckets import plan_owner_buckets
 
 F, D = "float32", "float64"
 

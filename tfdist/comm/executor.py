@@ -19,8 +19,7 @@ from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies
 from tfdist.errors import RankMismatchError
-from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients
-from tfdist.plans.owner_buckets import plan_owner_buckets
+from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
 
 _Result = TypeVar("_Result")
 # A smaller message is bound by latency, not by bandwidth.
