@@ -119,3 +119,11 @@ def write_number(variable: tf.Variable, value: float) -> None:
     """Assigns all copies of a scalar variable, also by raw operations."""
     for copy in copies(unwrap(variable)):
         tf.raw_ops.AssignVariableOp(resource=copy.handle, value=tf.constant(value, copy.dtype))
+
+
+def finalize_layers(model: keras.Model) -> bool:
+    """Recomputes the constants of `Normalization` layers; returns whether there are any, since traced graphs hold the old ones."""
+    found = [layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)]
+    for layer in found:
+        layer.finalize_state()
+    return bool(found)

@@ -8,8 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
-from tfdist._compat.layers import finalize_layers
-from tfdist._compat.variables import training_variables_of
+from tfdist._compat.variables import finalize_layers, training_variables_of
 from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states

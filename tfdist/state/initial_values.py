@@ -13,9 +13,8 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
-from tfdist._compat.layers import finalize_layers
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
-from tfdist._compat.variables import all_variables, first_copy, total_of, training_variables_of
+from tfdist._compat.variables import all_variables, finalize_layers, first_copy, total_of, training_variables_of
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.store import assign, replicated

@@ -11,8 +11,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.layers import finalize_layers
-from tfdist._compat.variables import all_copies, copies, total_of
+from tfdist._compat.variables import all_copies, copies, finalize_layers, total_of
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import RankMismatchError

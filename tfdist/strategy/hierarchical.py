@@ -11,9 +11,8 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import choice, keras
-from tfdist._compat.layers import finalize_layers
 from tfdist._compat.unsupported import check_backend, check_keras_package
-from tfdist._compat.variables import optimizer_variables, training_variables_of
+from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers

@@ -9,8 +9,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call, is_running, is_trained_on
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.layers import finalize_layers
-from tfdist._compat.variables import all_variables, first_copy, unwrap
+from tfdist._compat.variables import all_variables, finalize_layers, first_copy, unwrap
 from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.chain import static_batch_size, unseeded_shuffle

@@ -14,8 +14,7 @@ from contextlib import AbstractContextManager
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.layers import finalize_layers
-from tfdist._compat.variables import copies, first_copy, unwrap, variable_path
+from tfdist._compat.variables import copies, finalize_layers, first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.attributes import attributes_of, can_be_shared, state_in
 from tfdist.pipeline.layers.graph import layer_calls
