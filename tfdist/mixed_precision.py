@@ -8,9 +8,9 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.added_slots import with_added_slots
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import scales_loss, wants_local
+from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError

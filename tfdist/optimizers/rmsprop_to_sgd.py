@@ -8,7 +8,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.added_slots import with_added_slots
+from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.added_slots import added_slots
 from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.optimizers.slots import added_slots
 from tfdist._compat.variables import extra_optimizers
 from tfdist.state.placement import saved_by
 from tfdist.state.training_state import build_optimizer, training_variables, variables_of_optimizer

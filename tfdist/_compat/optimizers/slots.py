@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
@@ -165,3 +166,21 @@ class Slots:
         if KERAS_3:
             return self.add_variable(tuple(shape), "zeros", "float32", "only_first_replica", name=name)
         return self.add_variable(tuple(shape), tf.float32, "zeros", name)
+
+
+def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
+    """The ids of those variables, also of inner optimizers. Each class lists in `slots_since_1_0` slots that may restart at 0."""
+    return {id(slot) for each in nested(optimizer) for name in getattr(each, "slots_since_1_0", ()) for slot in each.slots(name)}
+
+
+def with_added_slots(optimizer: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]) -> Mapping[str, np.ndarray]:
+    """What Keras has saved of an optimizer, with zeros for the slots that 0.1.0 did not have; any other store as it is.
+
+    Keras loads by position, and skips the whole state if the number of variables differs.
+    """
+    variables, added = optimizer_variables(optimizer), added_slots(optimizer)
+    if not added or len(store.keys()) != len(variables) - len(added):
+        return store
+    saved = (store[str(index)] for index in range(len(store.keys())))
+    values = (np.zeros(each.shape, each.dtype.as_numpy_dtype) if id(each) in added else next(saved) for each in variables)
+    return {str(index): value for index, value in enumerate(values)}

@@ -10,9 +10,8 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.added_slots import with_added_slots
 from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
-from tfdist._compat.optimizers.slots import Slots
+from tfdist._compat.optimizers.slots import Slots, with_added_slots
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
