@@ -13,7 +13,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.p2p.flow import Flow
-from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.packing import Packer, unpack
 from tfdist.comm.reducers.reducer_state import ReducerState

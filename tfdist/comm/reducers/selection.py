@@ -8,8 +8,7 @@ from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.p2p.backend import PlannedSubgroup
 from tfdist.comm.backends.p2p.measure import measure_network
-from tfdist.comm.backends.p2p.plan_runner import PlanRunner
-from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.background import BackgroundReducer
 from tfdist.comm.reducers.base import BucketReducer

@@ -3,8 +3,7 @@ import pytest
 
 from tests.comm.backends.p2p.threads import inputs, run_ranks
 from tests.errors import refused
-from tfdist.comm.backends.p2p.plan_runner import PlanRunner
-from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import PLANS
 from tfdist.plans.ring import ring

@@ -12,8 +12,7 @@ import pytest
 
 from tests.errors import refused
 from tfdist.cluster.launch import Launch
-from tfdist.comm.backends.p2p.plan_runner import PlanRunner
-from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.handshake import answer, call

@@ -8,8 +8,7 @@ import tensorflow as tf
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.p2p.buffer_pool import BufferPool
-from tfdist.comm.backends.p2p.plan_runner import PlanRunner
-from tfdist.comm.backends.p2p.planned_all_reduce import PlannedAllReduce
+from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter

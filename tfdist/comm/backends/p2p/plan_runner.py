@@ -1,6 +1,8 @@
 """Executes plans (collective schedules) on this rank's arrays."""
 
 import collections
+import functools
+from collections.abc import Callable
 
 import numpy as np
 
@@ -11,6 +13,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.plans.plan import Plan
 
 _MIN_CHUNK_BYTES = 2**16
+_MAX_CACHED_PLANS = 4096
 
 
 class PlanRunner:
@@ -94,3 +97,21 @@ class PlanRunner:
         requests = [self._transport.receive(incoming[rank, columns], rank) for rank, columns in chunks]
         requests += [self._transport.send(outgoing[rank, columns], rank) for rank, columns in chunks]
         self._transport.wait_all(requests)
+
+
+class PlannedAllReduce:
+    """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all ranks."""
+
+    def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
+        self._runner, self.progress = runner, runner.progress
+        cache = functools.lru_cache(_MAX_CACHED_PLANS)
+        self._schedule_for = cache(lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize))
+
+    def __call__(self, array: np.ndarray) -> np.ndarray:
+        """All-reduces a 1-D array in place, and returns it."""
+        self._runner.run(self._schedule_for(array.size, array.itemsize), array)
+        return array
+
+    def begin(self, array: np.ndarray) -> Flow:
+        """Starts an all-reduce without blocking: call `progress` until the flow has no messages left."""
+        return self._runner.begin(self._schedule_for(array.size, array.itemsize), array)
