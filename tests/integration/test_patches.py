@@ -64,6 +64,11 @@ def is_of_tfdist(value):
     return code.co_filename.startswith(tfdist.__path__[0]) if code else type(value).__module__.startswith("tfdist.")
 
 
+def undo_all():
+    for each in reversed(patches.PATCHES):
+        each.undo()
+
+
 def test_every_patch_has_a_reason():
     importlib.import_module("tfdist.strategy.hierarchical")
     importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")
@@ -73,16 +78,16 @@ def test_every_patch_has_a_reason():
 
 @on_ranks(Layout(1, 2))
 def test_patches_are_undone_and_installed_again():
-    patches.undo_all()
+    undo_all()
     expected, before = train(), callables()
     with tfdist.HierarchicalStrategy().scope():
         np.testing.assert_allclose(train(), expected, atol=1e-5)
     layer, metric = dense(2, 1), define_metric()
-    installed = {each.name for each in patches.PATCHES if each.targets}
-    targets = {target for each in patches.PATCHES for target in each.targets}
+    installed = {each.name for each in patches.PATCHES if each._originals}
+    targets = {(owner, name) for each in patches.PATCHES for owner, name, _ in each._originals}
     assert {(keras.Model, "fit"), (OwnCall, "__call__"), (metric, "update_state")} <= targets
 
-    patches.undo_all()
+    undo_all()
     after = callables()
     assert [key for key, value in before.items() if after.get(key) is not value] == []
     assert [key for key in after.keys() - before.keys() if key in targets or is_of_tfdist(after[key])] == []
@@ -93,4 +98,4 @@ def test_patches_are_undone_and_installed_again():
 
     with tfdist.HierarchicalStrategy().scope():
         np.testing.assert_allclose(train(), expected, atol=1e-5)
-    assert {each.name for each in patches.PATCHES if each.targets} == installed
+    assert {each.name for each in patches.PATCHES if each._originals} == installed

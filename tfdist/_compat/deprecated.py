@@ -13,7 +13,7 @@ import sys
 import traceback
 import types
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TypeVar
 
 from tfdist.errors import ArgumentTypeError
@@ -57,23 +57,12 @@ def _spectrain_staleness(stages: int) -> object:
     return schedule.count_staleness(schedule.one_forward_one_backward, stages)
 
 
-_REMOVED_NAMES = {
-    "tfdist.pipeline.schedule.spectrain_staleness": (_spectrain_staleness, "use count_staleness(one_forward_one_backward, stages)"),
-}
-
-
-def module_getattr(module: str) -> Callable[[str], object]:
-    """The `__getattr__` of a module that has lost names."""
-
-    def find(name: str) -> object:
-        path = f"{module}.{name}"
-        if path not in _REMOVED_NAMES:
-            raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        value, instead = _REMOVED_NAMES[path]
-        _warn(path, instead)
-        return value
-
-    return find
+def schedule_getattr(name: str) -> object:
+    """The `__getattr__` of `tfdist.pipeline.schedule`, which has lost a name."""
+    if name != "spectrain_staleness":
+        raise AttributeError(f"module 'tfdist.pipeline.schedule' has no attribute {name!r}")
+    _warn(f"tfdist.pipeline.schedule.{name}", "use count_staleness(one_forward_one_backward, stages)")
+    return _spectrain_staleness
 
 
 class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):

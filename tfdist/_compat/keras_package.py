@@ -92,11 +92,6 @@ class KerasChoice:
         self._hooks.set(cls, "__init__", init)
 
 
-def backend_of(package: ModuleType) -> str:
-    """The name of the backend that a Keras package computes with."""
-    return package.backend.backend()
-
-
 def _candidates() -> list[ModuleType]:
     """The packages that the program may train with, imported, in the order of `PACKAGES`."""
     if name := os.environ.get(OVERRIDE):
@@ -107,9 +102,9 @@ def _candidates() -> list[ModuleType]:
     if tf_keras is None:
         return [importlib.import_module("keras")]
     keras = _try_import("keras")
-    if keras is None or (is_legacy and backend_of(keras) != "tensorflow"):
+    if keras is None or (is_legacy and keras.backend.backend() != "tensorflow"):
         return [tf_keras]
-    return [keras, tf_keras] if backend_of(keras) == "tensorflow" else [keras]
+    return [keras, tf_keras] if keras.backend.backend() == "tensorflow" else [keras]
 
 
 def _try_import(name: str) -> ModuleType | None:

@@ -33,11 +33,6 @@ class Patch:
                     self.undo()
                     raise
 
-    @property
-    def targets(self) -> list[tuple[object, str]]:
-        """The owner and the name of each attribute that is replaced now."""
-        return [(owner, name) for owner, name, _ in self._originals]
-
     def set(self, owner: object, name: str, value: object) -> None:
         """Replaces an attribute of a class or module, and remembers what was there."""
         _replaced.append((self, owner, name))
@@ -85,9 +80,3 @@ def patch(reason: str) -> Callable[[Callable[[Patch], None]], Patch]:
         return PATCHES[-1]
 
     return register
-
-
-def undo_all() -> None:
-    """Leaves Keras and TensorFlow as they were; the next strategy installs its patches again."""
-    for each in reversed(PATCHES):
-        each.undo()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist._compat.calls import METHODS
-from tfdist._compat.keras_package import backend_of, OVERRIDE, PACKAGES
+from tfdist._compat.keras_package import OVERRIDE, PACKAGES
 from tfdist._compat.keras_version import choice
 from tfdist._compat.patches import Patch, patch
 from tfdist.errors import LaunchError
@@ -17,7 +17,7 @@ from tfdist.errors import LaunchError
 
 def check_backend() -> None:
     """Raises a `LaunchError` unless Keras computes with TensorFlow."""
-    if (backend := backend_of(choice.peek())) != "tensorflow":
+    if (backend := choice.peek().backend.backend()) != "tensorflow":
         raise LaunchError("Set KERAS_BACKEND=tensorflow before you import Keras: tfdist needs that backend.", backend=backend)
 
 

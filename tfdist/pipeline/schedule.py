@@ -5,10 +5,10 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TYPE_CHECKING
 
-from tfdist._compat.deprecated import module_getattr
+from tfdist._compat.deprecated import schedule_getattr
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
-    __getattr__ = module_getattr(__name__)
+    __getattr__ = schedule_getattr
 
 FORWARD, BACKWARD = "F", "B"
 
