@@ -15,8 +15,7 @@ from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.handshake import answer, call
-from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
+from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, answer, call, Mesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, InvalidArgumentError

@@ -1,7 +1,9 @@
-"""A full mesh of TCP connections between the ranks of a job."""
+"""A full mesh of TCP connections between the ranks of a job, each authenticated both ways by the job's shared secret."""
 
 import contextlib
 import errno
+import hashlib
+import hmac
 import logging
 import math
 import os
@@ -15,7 +17,6 @@ from collections.abc import Collection, Iterable, Sequence
 
 from tfdist.cluster.launch import secret
 from tfdist.comm.backends.tcp.control_messages import readable
-from tfdist.comm.backends.tcp.handshake import answer, call
 from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.errors import CommunicationError
 
@@ -23,6 +24,7 @@ _log = logging.getLogger(__name__)
 
 _HELLO = struct.Struct("!8sIII")
 _MAGIC = b"tfdist 1"
+_NONCE_BYTES, _PROOF_BYTES = 16, 32
 _CONNECT_S, _HANDSHAKE_S = 2.0, 20.0  # a busy process answers late
 _NO_FILES_LEFT = (errno.EMFILE, errno.ENFILE)
 _MAX_FILES = 2**16
@@ -226,3 +228,36 @@ def set_options(connection: socket.socket, **options: int) -> None:
     for name, value in options.items():
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def call(connection: socket.socket, hello: bytes, secret: bytes) -> bool:
+    """The client's side of the handshake: sends `hello`, and returns whether both sides have proved the secret, which may be empty.
+
+    ```
+    client    hello, a                       a and b are random nonces
+    server    b
+    client    HMAC(secret, "1" hello a b)    first, or any client would get material for an offline guess
+    server    HMAC(secret, "2" hello a b)
+    ```
+    """
+    mine = os.urandom(_NONCE_BYTES)
+    connection.sendall(hello + mine)
+    theirs = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL)
+    if not theirs:  # the server has closed the connection
+        return False
+    connection.sendall(_prove(secret, b"1" + hello + mine + theirs))
+    return hmac.compare_digest(connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(secret, b"2" + hello + mine + theirs))
+
+
+def answer(connection: socket.socket, hello: bytes, secret: bytes) -> bool:
+    """The server's side, after it has read `hello`; returns whether the client knows the secret."""
+    nonces = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL) + os.urandom(_NONCE_BYTES)
+    connection.sendall(nonces[_NONCE_BYTES:])
+    if not hmac.compare_digest(connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(secret, b"1" + hello + nonces)):
+        return False
+    connection.sendall(_prove(secret, b"2" + hello + nonces))
+    return True
+
+
+def _prove(secret: bytes, text: bytes) -> bytes:
+    return hmac.digest(secret, text, hashlib.sha256)
