@@ -113,7 +113,11 @@ class BatchSizeRamp(RateFactor):
         super().on_epoch_begin(epoch, logs)
         self._apply(epoch)
         self._control.begin_epoch()
-        self._ask_for_ranks(self._control.samples / self._control.first_samples)
+        wanted = math.ceil(self._first_ranks * (self._control.samples / self._control.first_samples))
+        if wanted > self._asked:  # requests, once, enough ranks to keep the initial batch size per rank
+            self._asked = wanted
+            if self._ask is not None and group_of(self.model.distribute_strategy).rank == 0:
+                self._ask(wanted)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_end(epoch, logs)
@@ -169,14 +173,6 @@ class BatchSizeRamp(RateFactor):
         if math.isinf(size):
             raise InvalidArgumentError("A schedule that reaches 0 needs `max_batch_size`.", max_batch_size=self.max_batch_size)
         self._control.set(round(size))
-
-    def _ask_for_ranks(self, growth: float) -> None:
-        """Requests, once, enough ranks to keep the initial batch size per rank."""
-        wanted, ranks = math.ceil(self._first_ranks * growth), group_of(self.model.distribute_strategy)
-        if wanted > self._asked:
-            self._asked = wanted
-            if self._ask is not None and ranks.rank == 0:
-                self._ask(wanted)
 
 
 def _decay_of(schedule: Mapping[int, float] | RateFactor | str) -> RateFactor | None:

@@ -96,7 +96,8 @@ def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
     lines = {_OWN_RANK.sub("RANK=", line) for line in shown.split("\n")}
     reported, text = {line for line in lines if _ERROR.match(line)}, ""
     for rank, (ending, *tail) in sorted(failures.items()):
-        reason = _OWN_RANK.sub("RANK=", _find_reason(tail))
+        last = [line for line in reversed(tail) if line.strip()] or [""]
+        reason = _OWN_RANK.sub("RANK=", next(filter(_ERROR.match, last), last[0]))  # the line that names the error, or the last
         text += f"Rank {rank} on {ending}"
         if reason in reported:
             text += ", for the same reason.\n"
@@ -106,9 +107,3 @@ def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
             text += ". Its last output:\n" + "".join(f"    {line}\n" for line in tail)
             reported.add(reason)
     return text
-
-
-def _find_reason(tail: Sequence[str]) -> str:
-    """The line that names the error, or the last one."""
-    lines = [line for line in reversed(tail) if line.strip()]
-    return next((line for line in lines if _ERROR.match(line)), lines[0] if lines else "")

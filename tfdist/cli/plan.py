@@ -101,10 +101,6 @@ def plan(
         answers.draw(reduce_s, model, plot)
     given = {"model": model, "gradient_bytes": sum(sizes_bytes), "devices_per_host": devices_per_host, "hosts": num_hosts}
     given |= {"step_s": step_s, "network": found.network.to_dict(), "remark": found.remark}
-    _print(reports, given, as_json=as_json)
-
-
-def _print(reports: dict[str, answers.Report], given: dict[str, object], *, as_json: bool) -> None:
     if as_json:
         defaults: dict[str, object] = {"predicted_s": {}, "restarts": {}, "sync": {}}
         numbers = {name: report.numbers for name, report in reports.items()}
@@ -115,5 +111,5 @@ def _print(reports: dict[str, answers.Report], given: dict[str, object], *, as_j
         rich.console.Console().print(report.table)
         for remark in report.remarks:
             typer.echo(remark)
-    if given["remark"]:
-        typer.echo(given["remark"])
+    if found.remark:
+        typer.echo(found.remark)

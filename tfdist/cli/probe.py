@@ -15,7 +15,6 @@ from typing import TypedDict
 import numpy as np
 
 from tfdist.comm.backends.communicator import Communicator, create_communicator
-from tfdist.comm.backends.control_plane import ControlPlane
 
 RESULT_PREFIX = "tfdist-probe "
 _SUM_BYTES = 2**23
@@ -66,6 +65,8 @@ def probe(communicator: Communicator) -> ProbeResult:
         total = backend.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
         times_s.append(time.perf_counter() - start_s)
     sum_s = statistics.median(times_s)
+    line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
+    lines = control.all_gather_array(line).tobytes().splitlines()
     return {
         "engine": backend.name,
         "sums_by": _library(backend.name),
@@ -74,7 +75,7 @@ def probe(communicator: Communicator) -> ProbeResult:
         "sum_s": sum_s,
         "sum_bytes": _SUM_BYTES,
         "bytes_per_s": 2 * (control.size - 1) / control.size * _SUM_BYTES / sum_s,
-        "hosts": _gather_hosts(control),
+        "hosts": dict(zip(control.all_gather_host_names(), map(json.loads, lines), strict=True)),
     }
 
 
@@ -84,12 +85,6 @@ def _library(backend: str) -> str:
     if backend == "mpi":
         return str(sys.modules["mpi4py.MPI"].Get_library_version().split(",")[0])
     return "TCP" if backend == "tcp" else "nothing"
-
-
-def _gather_hosts(control: ControlPlane) -> dict[str, list[Interface]]:
-    line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
-    lines = control.all_gather_array(line).tobytes().splitlines()
-    return dict(zip(control.all_gather_host_names(), map(json.loads, lines), strict=True))
 
 
 def _read(path: pathlib.Path) -> str:

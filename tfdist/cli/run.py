@@ -74,16 +74,13 @@ def run(
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
         typer.echo(f"WARNING: {KEY} is not passed on: horovodrun would expose it to every user of a host.", err=True)
-    if not dry_run:
-        _start(job, start, environ, chosen if follows else "")
-
-
-def _start(job: Job, start: list[str], environ: dict[str, str], followed: str) -> None:
+    if dry_run:
+        return
     if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
         raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
     try:
-        if followed:
-            sys.exit(follow(start, environ, followed))
+        if follows:
+            sys.exit(follow(start, environ, chosen))
         remove_stale_session()
         os.execvpe(start[0], start, environ)
     except OSError as error:

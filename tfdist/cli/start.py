@@ -128,18 +128,14 @@ def command(
     variables |= {MIN_RANKS: str(job.min_processes)} if job.min_processes else {}
     # Open MPI ties a process to one core where there are few of them, and TensorFlow's threads would share it.
     options = {"--with-ft": job.min_processes and "ulfm", "-np": job.size, "--map-by": ":OVERSUBSCRIBE", "--bind-to": "none"}
-    remote = _mpi_hosts(job, hosts, {**environ, **variables}) if hosts else []
-    return [program, *_set_options(options), *remote, *script], variables
-
-
-def _mpi_hosts(job: Job, hosts: str, environ: Mapping[str, str]) -> list[str]:
-    argv = ["--host", hosts]
-    if job.interface:
+    argv = [program, *_set_options(options | {"--host": hosts})]
+    if hosts and job.interface:
         argv += ["--mca", "btl_tcp_if_include", job.interface, "--prtemca", "prte_if_include", job.interface]
-    if job.ssh_port:
+    if hosts and job.ssh_port:
         argv += ["--prtemca", "plm_ssh_args", f"-p {job.ssh_port}"]
     # Only names: Open MPI sends the values over its own connections, so other users of a host cannot see them in a command line.
-    return [*argv, *(argument for name in [*forwarded_environ(environ), *({KEY} & environ.keys())] for argument in ("-x", name))]
+    names = [*forwarded_environ({**environ, **variables}), *({KEY} & environ.keys())] if hosts else []
+    return [*argv, *(argument for name in names for argument in ("-x", name)), *script], variables
 
 
 def _set_options(options: Mapping[str, object]) -> list[str]:

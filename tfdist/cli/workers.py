@@ -32,6 +32,7 @@ _DISCOVER_S = 1.0
 _SSH_AT_ONCE, _SSH_PAUSE_S = 8, 1.0  # sshd drops connections when more than 10 logins are pending
 _TERMINATING = (signal.SIGINT, signal.SIGTERM)
 # Every user of a host can read its command lines, so the key is sent through stdin.
+# The remote process ends when ssh does, since that closes its stdin.
 _REMOTE = """cd {folder} 2> /dev/null
 IFS= read -r key
 [ -z "$key" ] || export {key}="$key"
@@ -75,7 +76,10 @@ def rank_command(job: Job, hosts: Sequence[str], ports: Sequence[int], rank: int
     variables = worker_environ(addresses, rank, is_joining=rank >= job.size)
     if hosts[rank] in _local_names():
         return list(job.argv), variables
-    return _over_ssh(job, hosts[rank], {**forwarded_environ(os.environ), **variables}), {}
+    port = ["-p", str(job.ssh_port)] if job.ssh_port else []
+    settings = [f"{name}={value}" for name, value in sorted((forwarded_environ(os.environ) | variables).items())]
+    there = _REMOTE.format(key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv]))
+    return ["ssh", *_SSH_OPTIONS, *port, hosts[rank], there], {}
 
 
 def worker_environ(addresses: Sequence[str], index: int, *, is_joining: bool) -> dict[str, str]:
@@ -95,14 +99,6 @@ def peer_names(job: Job, hosts: Sequence[str]) -> list[str]:
 
 def _local_names() -> tuple[str, ...]:
     return "127.0.0.1", "localhost", socket.gethostname()
-
-
-def _over_ssh(job: Job, host: str, variables: dict[str, str]) -> list[str]:
-    """The remote process ends when ssh does, since that closes its stdin."""
-    port = ["-p", str(job.ssh_port)] if job.ssh_port else []
-    settings = [f"{name}={value}" for name, value in sorted(variables.items())]
-    there = _REMOTE.format(key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv]))
-    return ["ssh", *_SSH_OPTIONS, *port, host, there]
 
 
 class Workers:
@@ -141,13 +137,10 @@ class Workers:
         self._reap()
         if not self._stop_signals and self._codes.count(0) >= min_ranks and FAILED_AFTER not in self._codes:
             return 0
-        code = self._failure_code() or -self._stop_signals[0]
+        secondary = NOBODY_LEFT, LEFT_OUT  # the least informative codes
+        code = min(filter(None, self._codes), key=lambda code: (code != TOO_FEW) + (code in secondary), default=0)
+        code = code or -self._stop_signals[0]
         return code if code >= 0 else 128 - code
-
-    def _failure_code(self) -> int:
-        """The most informative exit code of the failed ranks; 0 if there are none."""
-        secondary = NOBODY_LEFT, LEFT_OUT
-        return min(filter(None, self._codes), key=lambda code: (code != TOO_FEW) + (code in secondary), default=0)
 
     def _start(self, rank: int) -> None:
         argv, variables = rank_command(self._job, self._hosts, self._ports, rank)

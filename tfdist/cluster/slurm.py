@@ -23,15 +23,11 @@ def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str
     if "SLURM_JOB_NODELIST" not in environ or environ.get("SLURM_STEP_ID", _SHELL) != _SHELL:
         return ()
     nodes = expand_nodes(environ["SLURM_JOB_NODELIST"])
-    counts = _tasks_of_nodes(environ, len(nodes))
-    return tuple(nodes) if processes > sum(counts) else tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
-
-
-def _tasks_of_nodes(environ: Mapping[str, str], nodes: int) -> list[int]:
-    """The counts that the user requested, else one a node: without a request, Slurm reports the number of cores."""
+    # The counts that the user requested, else one a node: without a request, Slurm reports the number of cores.
     counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE", "")) if "SLURM_NTASKS" in environ else []
-    is_of_job = len(counts) == nodes and "SLURM_STEP_ID" not in environ
-    return counts if is_of_job else [int(environ.get("SLURM_NTASKS_PER_NODE", 1))] * nodes
+    if len(counts) != len(nodes) or "SLURM_STEP_ID" in environ:
+        counts = [int(environ.get("SLURM_NTASKS_PER_NODE", 1))] * len(nodes)
+    return tuple(nodes) if processes > sum(counts) else tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
 
 
 def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
@@ -57,7 +53,11 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
             "Ranks find each other only if tasks are placed by `srun --distribution=block` or `cyclic`.",
             SLURM_DISTRIBUTION=distribution,
         )
-    first = _first_port(environ)
+    if reserved := environ.get("SLURM_STEP_RESV_PORTS"):
+        first = int(re.split("[-,]", reserved)[0])
+    else:
+        number = int(environ.get("SLURM_JOB_ID", 0)) * 8 + int(environ.get("SLURM_STEP_ID", 0))
+        first = PORTS[number * _STRIDE % len(PORTS)]
     return tuple(f"{nodes[node]}:{first + node_by_rank[:rank].count(node)}" for rank, node in enumerate(node_by_rank))
 
 
@@ -87,10 +87,3 @@ def _expand(name: str) -> Iterator[str]:
         first, _, last = part.partition("-")
         for number in range(int(first), int(last or first) + 1):
             yield from (f"{before}{number:0{len(first)}}{end}" for end in _expand(after))
-
-
-def _first_port(environ: Mapping[str, str]) -> int:
-    if reserved := environ.get("SLURM_STEP_RESV_PORTS"):
-        return int(re.split("[-,]", reserved)[0])
-    number = int(environ.get("SLURM_JOB_ID", 0)) * 8 + int(environ.get("SLURM_STEP_ID", 0))
-    return PORTS[number * _STRIDE % len(PORTS)]

@@ -67,10 +67,6 @@ def plan_buckets(
             buckets.append(bucket)
         bucket.append(index)
         open_buckets[dtypes[index]] = (bucket, filled_bytes + sizes_bytes[index])
-    return _cut_last(buckets, sizes_bytes, last_bytes)
-
-
-def _cut_last(buckets: list[list[int]], sizes_bytes: Sequence[int], last_bytes: int) -> list[list[int]]:
     if not buckets or not last_bytes:
         return buckets
     *others, last = buckets

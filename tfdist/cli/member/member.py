@@ -110,9 +110,12 @@ class Member:
 
     def _train(self, address: str, index: int) -> int:
         """Runs a worker until it exits, or the others start a run without it; returns its exit code."""
+        founders = self._roster.founders
+        variables = worker_environ(self._roster.addresses[: max(founders, index + 1)], index, is_joining=index >= founders)
+        variables |= {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
-            environ = {**os.environ, **self._variables(index), JOINED: str(joined)}
+            environ = {**os.environ, **variables, JOINED: str(joined)}
             process = subprocess.Popen(self._argv, env=environ, preexec_fn=end_with_parent)
             seen_s = time.monotonic()
             while process.poll() is None:
@@ -128,9 +131,3 @@ class Member:
                     end_processes([process], 0)
                     return LEFT_OUT
             return process.returncode
-
-    def _variables(self, index: int) -> dict[str, str]:
-        founders = self._roster.founders
-        workers = self._roster.addresses[: max(founders, index + 1)]
-        settings = {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
-        return worker_environ(workers, index, is_joining=index >= founders) | settings

@@ -1,5 +1,6 @@
 """A pool of reusable buffers, because the page faults of fresh memory cost more than a copy."""
 
+import itertools
 import sys
 
 import numpy as np
@@ -58,7 +59,4 @@ def aligned_offsets(lengths: list[int], itemsize: int) -> list[int]:
         [0, 16, 32, 48]
     """
     unit = ALIGNMENT_BYTES // itemsize
-    offsets = [0]
-    for length in lengths:
-        offsets.append(offsets[-1] + -(-length // unit) * unit)
-    return offsets
+    return [0, *itertools.accumulate(-(-length // unit) * unit for length in lengths)]
