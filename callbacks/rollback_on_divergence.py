@@ -2,16 +2,19 @@
 
 import logging
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
+from tfdist._compat.optimizers.slots import reset_moments, variable_keys
+from tfdist._compat.variables import optimizers_of
 from tfdist.arguments import check_number
-from tfdist.callbacks._parts.rollback_point import RollbackPoint
 from tfdist.callbacks.rate_factor import RateFactor, RateProduct
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import RollbackLimitError, UnsupportedError
 from tfdist.integration.fit.loop import data_position, rewind
-from tfdist.state.training_state import build_optimizer
+from tfdist.state.training_state import build_optimizer, training_variables
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
@@ -20,12 +23,24 @@ _log = logging.getLogger(__name__)
 _SMOOTHING, _MIN_LOSSES = 0.9, 10
 
 
-class _Snapshot(NamedTuple):
-    epoch: int
-    batch: int
-    values: RollbackPoint
-    rate: dict[str, object] | None
-    position: tuple[object, object] | None
+class _Snapshot:
+    """A copy of a model and its optimizers, without the learning rate, which follows the position in training."""
+
+    def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
+        self.epoch, self.batch = epoch, batch
+        product = RateProduct.of_models.get(model)
+        self.rate = None if product is None else product.get_state()
+        self._strategy, self._runner = model.distribute_strategy, runner_of(model.distribute_strategy)
+        rate = rate_variable(model.optimizer) if has_rate_variable(model.optimizer) else None
+        self._values = self._runner.state.snapshot(each for each in training_variables(model) if each is not rate)
+        self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
+        self.position = None if skip_batches else data_position()
+
+    def restore(self) -> None:
+        for optimizer in self._unbuilt:  # its state was created by its first step, after the snapshot
+            reset_moments(optimizer, self._strategy, None, ())
+        self._runner.state.restore(self._values)
+        self._runner.compression_state.current().rescale(0.0)  # the residuals are of the gradients that diverged
 
 
 class RollbackOnDivergence(RateFactor):
@@ -114,7 +129,8 @@ class RollbackOnDivergence(RateFactor):
         super().on_train_batch_begin(batch, logs)
         is_due = self._newest is None or batch == 0 or batch - self._kept_at >= self.every_steps
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
-            self._newest, self._kept_at, self._is_new = self._take_snapshot(batch), batch, True
+            self._newest = _Snapshot(self.model, self._epoch, batch, skip_batches=self.skip_batches)
+            self._kept_at, self._is_new = batch, True
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         loss = self._loss_of_batch(batch, logs or {})
@@ -149,11 +165,6 @@ class RollbackOnDivergence(RateFactor):
         self._mean, self._seen = mean, seen
         return loss
 
-    def _take_snapshot(self, batch: int) -> _Snapshot:
-        product = RateProduct.of_models.get(self.model)
-        rate = None if product is None else product.get_state()
-        return _Snapshot(self._epoch, batch, RollbackPoint(self.model), rate, None if self.skip_batches else data_position())
-
     def _roll_back(self, batch: int, loss: float) -> None:
         if self._good is None or self.rollbacks >= self.max_rollbacks:
             raise RollbackLimitError(
@@ -161,7 +172,7 @@ class RollbackOnDivergence(RateFactor):
                 max_rollbacks=self.max_rollbacks, loss=loss, epoch=self._epoch, batch=batch, rollbacks=self.rollbacks,
             )  # fmt: skip
         good, self.rollbacks = self._good, self.rollbacks + 1
-        good.values.restore()
+        good.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
         is_rewound = rewind(good.position)
