@@ -19,7 +19,7 @@ from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.losses.gradients import patch_optimizers
 from tfdist.integration.replica_context import patch_replica_context
-from tfdist.integration.variables import MirroredVariable, OnReadVariable, OUR_CLASSES
+from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
 from tfdist.state.host_variable import host_variable
 from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
@@ -148,9 +148,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _batch_reduce_to(
         self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object
     ) -> list[Gradient]:
-        # Keras reduces gradients to their variables. Anything else may be statistics, which must not be compressed.
         destinations = [to for _, to in value_destination_pairs]
-        if all(isinstance(to, MirroredVariable) and to.trainable for to in destinations):
+        if are_weights(destinations):
             totals = self.runner.exchange(value_destination_pairs)
         else:
             weighted = [self.runner.context.weighted(value, is_gradient=False) for value, _ in value_destination_pairs]

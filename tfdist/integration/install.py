@@ -10,7 +10,7 @@ from tfdist.integration.losses.losses import patch_losses
 from tfdist.integration.losses.metrics import patch_metrics
 from tfdist.integration.losses.scaling import patch_average_loss, patch_loss_reductions
 from tfdist.integration.optimizers.adoption import patch_nadam
-from tfdist.integration.optimizers.keras_3 import patch_keras_3_optimizers
+from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
 from tfdist.integration.saving import patch_downloads, patch_model_saving
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
@@ -133,6 +133,11 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
         elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
             step.assigned_weights.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
+
+
+def are_weights(destinations: Sequence[object]) -> bool:
+    """Whether what is reduced to these are gradients. Anything else may be statistics, which must not be compressed."""
+    return all(isinstance(each, MirroredVariable) and each.trainable for each in destinations)
 
 
 def _is_random(value: tf.Tensor) -> bool:

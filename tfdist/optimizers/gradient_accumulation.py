@@ -11,7 +11,7 @@ from tfdist._compat.variables import read_number
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
-from tfdist.integration.optimizers.keras_3 import accumulate
+from tfdist.integration.optimizers.accumulation import accumulate
 from tfdist.integration.optimizers.wrapper import Wrapper
 
 

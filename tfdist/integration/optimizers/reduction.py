@@ -1,13 +1,22 @@
 """How an optimizer's replicas enter the exchange phase of the step."""
 
-from collections.abc import Sequence
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import cross_device_ops
 
 from tfdist._compat.calls import current_call
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
+from tfdist.comm.process_group import is_ours
 from tfdist.comm.tensors import Gradient
+from tfdist.errors import UnsupportedError
+from tfdist.integration.optimizers.accumulation import accumulate_in_keras
+from tfdist.integration.variables import are_weights
 from tfdist.step.components import Pairs
 from tfdist.step.runner import runner_of
 
@@ -32,15 +41,75 @@ def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[G
     runner = runner_of(strategy)
     if current_call() is None or not runner.updater.is_partitioned:
         return _all_reduce(strategy, pairs)
-    found = zip(runner.exchange(pairs, to_owners=True), pairs, strict=True)
+    return _mirrored(runner.exchange(pairs, to_owners=True), pairs)
+
+
+def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
+    if is_ours(strategy) and are_weights([variable for _, variable in pairs]):
+        return _mirrored(runner_of(strategy).exchange(pairs), pairs)
+    return strategy.extended.batch_reduce_to(tf.distribute.ReduceOp.SUM, pairs)
+
+
+def _mirrored(totals: Sequence[Gradient | None], pairs: Pairs) -> list[Gradient | None]:
+    """Copies each total to the devices of its variable."""
+    found = zip(totals, pairs, strict=True)
     return [
         None if total is None else cross_device_ops.simple_broadcast(total, to, always_mirrored=True) for total, (_, to) in found
     ]
 
 
-def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
-    return strategy.extended.batch_reduce_to(tf.distribute.ReduceOp.SUM, pairs)
-
-
 def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> Pairs:
     return [(gradient, unwrap(variable)) for gradient, variable in zip(gradients, variables, strict=True)]
+
+
+@patch("Keras 3 hides which all-reduces are of gradients, clips before it reduces, and accumulates in a replica's tf.cond.")
+def patch_keras_3_optimizers(patch: Patch) -> None:
+    """Reduces gradients to their variables, as Keras 2 does, clips them afterwards, and accumulates (keras-team/keras#20582)."""
+    cls = keras.optimizers.Optimizer
+    original, plain_all_reduce = cls._backend_apply_gradients, cls._all_reduce_sum_gradients
+
+    def all_reduce(self: keras.optimizers.Optimizer, grads_and_vars: Pairs) -> Pairs:
+        if not is_ours(tf.distribute.get_strategy()) or tf.distribute.in_cross_replica_context():
+            return plain_all_reduce(self, grads_and_vars)
+        gradients, variables = zip(*grads_and_vars, strict=True)
+        return list(zip(all_reduce_gradients(gradients, variables), variables, strict=True))
+
+    def apply_gradients(self: keras.optimizers.Optimizer, grads: list[Gradient], trainable_variables: list[keras.Variable]) -> None:
+        if not is_ours(tf.distribute.get_strategy()):
+            original(self, grads, trainable_variables)
+            return
+        _check_overwriting(self)
+        if self.gradient_accumulation_steps:
+            accumulate_in_keras(self, grads, trainable_variables, _clip_reduced)
+        else:
+            _clip_reduced(self, grads, trainable_variables, lambda sums: original(self, sums, trainable_variables))
+
+    patch.set(cls, "_backend_apply_gradients", apply_gradients)
+    patch.set(cls, "_all_reduce_sum_gradients", all_reduce)
+
+
+def _clip_reduced(
+    optimizer: keras.optimizers.Optimizer,
+    gradients: list[Gradient],
+    variables: list[keras.Variable],
+    step: Callable[[list[Gradient]], None],
+) -> None:
+    """Runs a step that starts by clipping; if the optimizer clips, the gradients are all-reduced first."""
+    clips = any(getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm"))
+    reduces_later = not is_given_reduced(optimizer) and not getattr(optimizer, "wants_local", False)
+    if not clips or not reduces_later or tf.distribute.in_cross_replica_context():
+        step(gradients)
+        return
+    sums = all_reduce_gradients(gradients, variables)
+    with given_reduced(optimizer):
+        step(sums)
+
+
+def _check_overwriting(optimizer: keras.optimizers.Optimizer) -> None:
+    is_wanted = optimizer.use_ema and optimizer.ema_overwrite_frequency
+    if is_wanted and not hasattr(optimizer, "_backend_maybe_overwrite_model_variables"):
+        raise UnsupportedError(
+            "Before version 3.16, Keras cannot overwrite weights with their average inside a strategy's step. Upgrade Keras, or "
+            "pass ema_overwrite_frequency=None, with which `fit` does so at its end.",
+            ema_overwrite_frequency=optimizer.ema_overwrite_frequency,
+        )

@@ -1,0 +1,79 @@
+"""Gradient accumulation under a strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist.comm.tensors import Gradient
+from tfdist.state.placement import ACCUMULATED, set_placement
+from tfdist.step.runner import runner_of
+
+
+def accumulate(
+    gradients: list[Gradient],
+    sums: list[tf.Variable],
+    next_batch: Callable[[], tuple[tf.Tensor, tf.Tensor]],
+    step: Callable[[list[Gradient]], None],
+) -> None:
+    """Accumulates gradients in each replica's copy of `sums`, or steps with their means and resets them; called in each replica.
+
+    `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches.
+    """
+    set_placement(sums, ACCUMULATED)
+
+    def add(values: list[Gradient]) -> None:
+        for total, value in zip(sums, values, strict=True):
+            total.assign_add(tf.cast(tf.convert_to_tensor(value), total.dtype))
+
+    def finish(values: list[Gradient], batches: tf.Tensor) -> None:
+        means = [(tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype) for s, v in zip(sums, values, strict=True)]
+        step(means)
+        for total in sums:
+            total.assign(tf.zeros_like(total))
+
+    # A tf.cond around a collective must be outside of the replicas: each would wait for the others in its own branch.
+    def choose(distribution: tf.distribute.Strategy, values: list[Gradient]) -> None:
+        values = runner_of(distribution).context.for_accumulation(values)  # some layers give NaN on an empty shard
+        is_last, batches = next_batch()
+        each = distribution.extended.call_for_each_replica
+
+        def take_step() -> tf.Tensor:
+            # Entered once, not per replica: the last thread to leave would restore the flag that another had set.
+            with runner_of(distribution).context.accumulated():
+                each(finish, args=(values, batches))
+            return tf.zeros([])  # both branches must return the same structure
+
+        def skip_step() -> tf.Tensor:
+            each(add, args=(values,))
+            return tf.zeros([])
+
+        tf.cond(is_last, take_step, skip_step)
+
+    tf.distribute.get_replica_context().merge_call(choose, args=(gradients,))
+
+
+def accumulate_in_keras(
+    optimizer: keras.optimizers.Optimizer, gradients: list[Gradient], variables: list[keras.Variable], before: Callable[..., None]
+) -> None:
+    """Keras's own accumulation, on Keras's own variables; `before(optimizer, means, variables, step)` must take the step."""
+    steps = optimizer.gradient_accumulation_steps
+
+    def step(means: list[Gradient]) -> None:
+        means = optimizer._clip_gradients(means)
+        optimizer._apply_weight_decay(variables)
+        optimizer._backend_update_step(means, variables, optimizer.learning_rate)
+
+    sums = [optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value for variable in variables]
+    accumulate(
+        gradients,
+        sums,
+        lambda: ((optimizer._iterations + 1) % steps == 0, steps),
+        lambda means: before(optimizer, means, variables, step),
+    )
+    if optimizer.use_ema:
+        optimizer._update_model_variables_moving_average(optimizer._trainable_variables)
+        if optimizer.ema_overwrite_frequency:
+            optimizer._backend_maybe_overwrite_model_variables(optimizer._trainable_variables)
