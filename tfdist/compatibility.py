@@ -32,7 +32,6 @@ class Feature(enum.Enum):
     LOCAL_WEIGHTS = "`LocalSGD`, `DiLoCo` or `FederatedAveraging`"
     LOSS_SCALING = "loss scaling"
     MID_EPOCH_CHECKPOINTS = "`CheckpointAndResume(every_steps=)`"
-    MULTI_PROCESS = "several processes"
     NATIVE_ALL_REDUCE = '`algorithm="engine"`'
     ORDERED_BACKEND = "the MPI or TCP backend"
     PER_RANK_DATA = "a dataset with `AutoShardPolicy.FILE` or `OFF`"
@@ -47,7 +46,6 @@ class Feature(enum.Enum):
     STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `start_step`, `scope` and `fragments`"
     STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
     SYNC = "`sync`"
-    XLA = "`jit_compile=True`"
 
 
 Features: TypeAlias = Mapping[Feature, object]
@@ -109,8 +107,6 @@ CONFLICTS = (
     _conflict("EPOCH_PIPELINE MID_EPOCH_CHECKPOINTS", "no checkpoint holds the minibatches in flight; use `every_epochs`"),
     _conflict("EPOCH_PIPELINE ROLLBACK", "the minibatches in flight would continue after a rollback; use `TerminateOnNaN`"),
     _conflict("POWER_SGD DGC", "both compress the same matrices"),
-    _conflict("XLA MULTI_PROCESS", "ranks communicate from the host, which a compiled step cannot call"),
-    _conflict("XLA KFAC", "K-FAC inverts its factors on the host"),
 )
 
 

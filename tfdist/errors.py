@@ -41,6 +41,10 @@ class UnsupportedStepError(UnsupportedError):
     """A training, test or prediction step would give another result on several replicas than in one process."""
 
 
+class CompilationError(UnsupportedError):
+    """XLA cannot compile a step that was given `jit_compile=True`."""
+
+
 class IncompatibleFeaturesError(UnsupportedError):
     """Features cannot be used together; `received` has their names in `tfdist.compatibility.Feature`, in lower case."""
 

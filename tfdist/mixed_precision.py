@@ -17,6 +17,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.step.runner import runner_of
+from tfdist.xla.scopes import outside_xla
 
 
 def set_global_policy(policy: str) -> None:
@@ -166,13 +167,14 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._skipped().assign(skipped)
         self.scale_variable.assign(tf.maximum(0.5 * self.scale_variable.read_value(), self._min_scale))
         self.good_steps.assign(tf.zeros_like(self.good_steps.read_value()))
-        tf.debugging.assert_less(
-            skipped,
-            tf.constant(self._max_skipped_steps, tf.int64),
-            f"{self._max_skipped_steps} steps in a row were skipped: the gradient was not finite, at any loss scale. Look "
-            "for NaN and infinity in the data of all ranks, and in the loss; then try a lower learning rate. "
-            f"(LossScaleOptimizer, max_skipped_steps={self._max_skipped_steps})",
-        )
+        with outside_xla():
+            tf.debugging.assert_less(
+                skipped,
+                tf.constant(self._max_skipped_steps, tf.int64),
+                f"{self._max_skipped_steps} steps in a row were skipped: the gradient was not finite, at any loss scale. Look "
+                "for NaN and infinity in the data of all ranks, and in the loss; then try a lower learning rate. "
+                f"(LossScaleOptimizer, max_skipped_steps={self._max_skipped_steps})",
+            )
         return tf.zeros([])
 
 

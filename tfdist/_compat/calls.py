@@ -136,11 +136,6 @@ def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
     return names
 
 
-def is_jit_compiled(model: keras.Model) -> bool:
-    """Whether XLA compiles the steps; under a strategy Keras turns its own "auto" off, and Keras 3.16 also an explicit True."""
-    return getattr(model, "_jit_compile", None) is True
-
-
 def is_compiled_outside(model: keras.Model) -> bool:
     """Whether Keras 3 created the loss tracker outside of a strategy's scope, so that it is not reduced over replicas."""
     tracker = getattr(model, "_loss_tracker", None) if KERAS_3 else None

@@ -20,6 +20,7 @@ from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
+from tfdist.xla.scopes import end_segment, is_compiled, outside_xla
 
 _Result = TypeVar("_Result")
 # A smaller message is bound by latency, not by bandwidth.
@@ -44,6 +45,7 @@ class Executor:
     compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
 
     Attributes:
+        overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
         clock: Times what is traced while it is set.
         mismatch: The error that a barrier has raised, of which TensorFlow passes on only the text.
     """
@@ -59,6 +61,7 @@ class Executor:
         small_reducer: BucketReducer | None = None,
     ) -> None:
         self._backend, self._coordinator, self._fusion_bytes = backend, coordinator, fusion_bytes
+        self.overlaps = False
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
         self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
@@ -167,9 +170,11 @@ class Executor:
         self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]]
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
-        on_wire = [[tf.cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
+        on_wire = [[_cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
         firsts = [copies[0] for copies in on_wire]
         buckets = plan([_size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
+        if self.overlaps and is_compiled():
+            _in_segments(on_wire, buckets)
         found = self._run([steps(number, indices, [on_wire[index] for index in indices]) for number, indices in enumerate(buckets)])
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
@@ -182,7 +187,8 @@ class Executor:
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
         gate = []  # precedes the first bucket, whose preparation may start to send
         if not tf.executing_eagerly():
-            gate = [self._graph_barrier("reduce"), *([self._token.read_value()] if self._backend.in_order else [])]
+            with outside_xla():
+                gate = [self._graph_barrier("reduce"), *([self._token.read_value()] if self._backend.in_order else [])]
         waiting, active = list(range(len(buckets))), list[int]()
         while waiting or active:
             active = waiting[:1] + active
@@ -215,16 +221,17 @@ class Executor:
             return send(f"tfdist.{kind}.eager")
         barrier, notes = self._graph_barrier(kind), graph_state()
         number = notes["sent"] = notes.get("sent", 0) + 1
-        with tf.control_dependencies([barrier]), _distinct(number):
+        with tf.control_dependencies([barrier]), _distinct(number), outside_xla():
             if in_order or self._backend.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
             result = send(f"tfdist.{kind}.{number}")
         # A backend's operation may not be stateful: a rank that ignores its result would prune it, and the others would hang.
-        used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
-        keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
-        # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
-        with tf.control_dependencies([keep_alive]):
-            self._token.assign_add(1)
+        with outside_xla():
+            used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
+            keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
+            # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
+            with tf.control_dependencies([keep_alive]):
+                self._token.assign_add(1)
         return result
 
     def _graph_barrier(self, kind: str) -> tf.Tensor:
@@ -233,9 +240,9 @@ class Executor:
         return graph_state()["barrier"]
 
     def _in_order(self, operation: Callable[[], _Result]) -> _Result:
-        with tf.control_dependencies([self._token.read_value()]):
+        with outside_xla(), tf.control_dependencies([self._token.read_value()]):
             result = operation()
-        with tf.control_dependencies(tf.nest.flatten(result)):
+        with outside_xla(), tf.control_dependencies(tf.nest.flatten(result)):
             self._token.assign_add(1)
         return result
 
@@ -251,6 +258,24 @@ def create_local_executor() -> Executor:
     control, backend = connect(None)
     reducer = NativeReducer(backend, packed=False)
     return Executor(backend, Coordinator(control), 0, reducer, reducer)
+
+
+def _in_segments(values: list[Copies], buckets: list[list[int]]) -> None:
+    """Has the backward pass compiled in one segment for each bucket: a compiled function hands over all of its results at once."""
+    for earlier, later in itertools.pairwise(buckets):
+        with tf.control_dependencies([end_segment([copy for index in earlier for copy in values[index]])]):
+            for index in later:
+                values[index] = list(map(_identity, values[index]))
+
+
+def _cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
+    with tf.device(tensor.device):
+        return tf.cast(tensor, dtype)
+
+
+def _identity(tensor: tf.Tensor) -> tf.Tensor:
+    with tf.device(tensor.device):
+        return tf.identity(tensor)
 
 
 def _distinct(number: int) -> contextlib.AbstractContextManager[None]:

@@ -21,6 +21,7 @@ from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, gather_strings, Gradient, merge_duplicates
 from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.xla.scopes import Outside, outside_xla
 
 _Batch = TypeVar("_Batch")
 Purpose = Callable[[], str]
@@ -102,10 +103,11 @@ class ProcessGroup:
 
     def step_barrier(self, purpose: Purpose, samples: tf.Tensor) -> tf.Tensor:
         """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size."""
-        fingerprint = self._fingerprint.read_value()
-        with tf.control_dependencies([fingerprint]):
-            self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
-        return self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0))
+        with outside_xla():
+            fingerprint = self._fingerprint.read_value()
+            with tf.control_dependencies([fingerprint]):
+                self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
+            return self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0))
 
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
         """The same after local steps; returns this rank's share of their samples."""
@@ -150,7 +152,8 @@ class ProcessGroup:
         else:
             sums = self._executor.to_owners(tensors, [owners[index] for index in dense])
         totals = dict(zip(dense, sums, strict=True))
-        return [totals[i] if i in totals else self._all_reduce_sparse(copies, merges_slices) for i, copies in enumerate(values)]
+        with outside_xla(Outside.DYNAMIC):
+            return [totals[i] if i in totals else self._all_reduce_sparse(each, merges_slices) for i, each in enumerate(values)]
 
     def _all_reduce_sparse(self, copies: Copies, merges: bool) -> tf.IndexedSlices:
         merge = merge_duplicates if merges else lambda slices: slices

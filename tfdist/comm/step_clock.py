@@ -8,6 +8,8 @@ from typing import TypeVar
 import numpy as np
 import tensorflow as tf
 
+from tfdist.xla.scopes import outside_xla
+
 _Result = TypeVar("_Result")
 
 
@@ -69,10 +71,10 @@ class StepClock:
 
     def sending(self, values: Sequence[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         """Times a collective in a graph, and counts its input bytes; compression sends fewer, and several rounds send more."""
-        with tf.device("CPU:0"), tf.control_dependencies(list(values)):
+        with tf.device("CPU:0"), outside_xla(), tf.control_dependencies(list(values)):
             start_s = tf.timestamp()
         results = send()
-        with tf.device("CPU:0"), tf.control_dependencies(tf.nest.flatten(results)):
+        with tf.device("CPU:0"), outside_xla(), tf.control_dependencies(tf.nest.flatten(results)):
             # Collectives overlap; their common time is counted once.
             end_s = tf.timestamp()
             spent_s = end_s - tf.maximum(start_s, self._idle_since_s.read_value())

@@ -1,6 +1,7 @@
 """The adapter to `tf.distribute`: hands its calls to the step runner, the process group and the state store."""
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,11 +13,11 @@ from tensorflow.python.eager import def_function
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, mean
-from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.dataflow.sources import declare_metric_state
+from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.losses.gradients import patch_optimizers
 from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
@@ -27,6 +28,7 @@ from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
+from tfdist.xla.compiler import Jit, run_compiled
 
 
 class HierarchicalExtended(mirrored_strategy.MirroredExtended):
@@ -89,8 +91,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return self._world.rank == 0
 
     def _use_merge_call(self) -> bool:
-        # Without merge_call, TensorFlow would reduce over this process's devices only.
-        return self._world.has_peers or super()._use_merge_call()
+        # Without merge_call, TensorFlow would reduce over this process's devices only, and under XLA by collectives of its own.
+        return True
 
     # Data ------------------------------------------------------------------------------------------------------------------
 
@@ -119,28 +121,35 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             check_decision(getattr(fn, "__self__", None))
         else:
             self.random_owner = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
-        if is_inside or not self._world.has_other_replicas:
+        if is_inside:
             return super()._call_for_each_replica(fn, args, kwargs)
+        return self._run_step(fn, args, kwargs, requested_jit())
+
+    def _run_step(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit) -> object:
+        replicas = super()._call_for_each_replica
+        if not self._world.has_other_replicas:
+            step = functools.partial(replicas, fn, args, kwargs)
+            return run_compiled(step, self.worker_devices, jit) if jit and not tf.executing_eagerly() else step()
         if isinstance(fn, def_function.Function):
-            check_compatible({Feature.XLA: fn._jit_compile or None, Feature.MULTI_PROCESS: self._world.size > 1})
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
         if self.runner.analyzes(getattr(current_call(), "model", None)):
             patch_optimizers()
-        outputs, self.means = self.runner.run(fn, args, kwargs, super()._call_for_each_replica)
+        outputs, self.means = self.runner.run(fn, args, kwargs, replicas, jit)
         return outputs
 
     def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
         """Wraps a user's `tf.function` together with the phases around the replicas, since TensorFlow traces it only once."""
         if fn not in self._traced_steps:
-            function, autograph = fn.python_function, tf.__internal__.autograph
-            run = tf.autograph.experimental.do_not_convert(self._call_for_each_replica)
+            function, autograph, jit = fn.python_function, tf.__internal__.autograph, bool(fn._jit_compile)
+            run = tf.autograph.experimental.do_not_convert(self._run_step)
 
             def step(*args: object, **kwargs: object) -> object:
                 # The means are returned too, since nothing else of a graph can be used outside of it.
-                return run(autograph.tf_convert(function, autograph.control_status_ctx()), args, kwargs), self.means
+                return run(autograph.tf_convert(function, autograph.control_status_ctx()), args, kwargs, jit), self.means
 
-            self._traced_steps[fn] = fn._clone(python_function=step)
+            self._traced_steps[fn] = clone = fn._clone(python_function=step)
+            clone._jit_compile = None  # the runner compiles it, around its collectives
         return self._traced_steps[fn]
 
     # Reductions ------------------------------------------------------------------------------------------------------------

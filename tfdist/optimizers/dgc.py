@@ -21,6 +21,7 @@ from tfdist.optimizers.global_clip import clip
 from tfdist.optimizers.selection import join, select, split, to_wire
 from tfdist.state.placement import PARTIAL, placement_of, set_placement
 from tfdist.step.runner import runner_of
+from tfdist.xla.scopes import Outside, outside_xla
 
 _log = logging.getLogger(__name__)
 _WIRE = {"float32": tf.float32, "float16": tf.float16}
@@ -141,7 +142,8 @@ class DGC(LocalOptimizer):
         for total, (_, variable) in zip(runner.exchange_dense([g for g, _ in dense]), dense, strict=True):
             self._update_dense(distribution, variable, total, rate, with_momentum=True)
         if sparse:
-            self._exchange(distribution, [v for _, v in sparse], rate)
+            with outside_xla(Outside.DYNAMIC):  # the number of selected elements varies
+                self._exchange(distribution, [v for _, v in sparse], rate)
 
     def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms

@@ -8,7 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call, is_jit_compiled
+from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_reduced, deserialize
 from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, clips, scales_loss, wants_local
@@ -16,7 +16,6 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import first_copy, optimizers_of, unwrap, variable_path
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient, merge_duplicates
-from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.optimizers.loss_scale import KerasLossScaleOptimizer, scale_around
 from tfdist.integration.optimizers.reduction import reduce_to_owners
@@ -136,7 +135,6 @@ class KFAC(Wrapper):
         """Updates the factors and inverses that are due; called once, in cross-replica context."""
         call = current_call()
         if call is not None:
-            check_compatible({Feature.XLA: is_jit_compiled(call.model), Feature.KFAC: True})
             _check_losses(call.model)
         around = self._around() if call is None else optimizers_of(call.model)
         scale = scale_around(self, around)

@@ -7,6 +7,7 @@ import tensorflow as tf
 from tfdist.comm.tensors import Gradient, scale
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label, label_of
+from tfdist.xla.scopes import is_compiled
 
 _SMALL = 2**14
 """Up to this many elements, a product is faster than a condition."""
@@ -57,7 +58,7 @@ def zero_if_empty(gradient: Gradient, shard: BatchShard) -> Gradient:
         return gradient
     if tf.executing_eagerly():
         return gradient if shard.has_samples else tf.zeros_like(gradient)
-    if (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:
+    if is_compiled() or (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:  # XLA fuses the product
         return scale(gradient, shard.has_samples)
     # What `tf.cond` is lowered to, without two functions to trace for each gradient. Replicas without samples are rare.
     without, with_samples = tf.raw_ops.Switch(data=gradient, pred=shard.has_samples)

@@ -19,6 +19,7 @@ from tfdist.dataflow.corrector import Corrector
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, in_replica, step_context
+from tfdist.xla.scopes import outside_xla
 
 _thread = threading.local()  # each replica traces in its own thread
 
@@ -90,5 +91,5 @@ def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
         "All ranks must take the same branch of a tf.cond that applies gradients or communicates: compute its predicate from "
         "values that they share, such as a step counter or the result of all_reduce. Received: ranks for and against:"
     )
-    with tf.control_dependencies([tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]):
+    with outside_xla(), tf.control_dependencies([tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]):
         return tf.identity(predicate)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist._compat.calls import is_jit_compiled
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss
 from tfdist._compat.optimizers.nested import innermost, nested
@@ -47,6 +46,5 @@ def model_features(model: keras.Model) -> Features:
     return {
         Feature.KERAS_2: not KERAS_3,
         Feature.STEPS_PER_EXECUTION: steps != 1 and steps,
-        Feature.XLA: is_jit_compiled(model),
         **runner_of(model.distribute_strategy).features,
     }

@@ -14,6 +14,7 @@ from tfdist._compat.calls import current_call, mentions_replicas, passes_whole_b
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.executor import graph_state
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -34,6 +35,7 @@ from tfdist.step.context import StepContext
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
+from tfdist.xla.compiler import Jit, run_compiled
 
 _Result = TypeVar("_Result")
 Keywords: TypeAlias = dict[str, object] | None
@@ -90,7 +92,7 @@ class StepRunner:
         return {feature: value for component in self.components for feature, value in component.features.items()}
 
     def run(
-        self, fn: Callable[..., object], batch: Batch, kwargs: Keywords, replicas: Replicas
+        self, fn: Callable[..., object], batch: Batch, kwargs: Keywords, replicas: Replicas, jit: Jit = False
     ) -> tuple[object, dict[str, tf.Tensor]]:
         """Traces or runs one step; returns what the replicas return, and the global means of the numbers among that."""
         call, group = current_call(), self.group
@@ -101,29 +103,45 @@ class StepRunner:
         group.has_constants |= group.active_world.is_elastic and mentions_replicas(call)
 
         def phases(function: Callable[..., object], shards: Batch) -> tuple[object, dict[str, tf.Tensor]]:
-            self._count_samples(step, batch, kwargs)  # the step's barrier
+            self._count_samples(step, shards, kwargs)  # the step's barrier
             outputs = replicas(function, shards, kwargs)  # compute; the optimizer calls `exchange` and `update`
             publish_variables(step, self.context, self.all_reduce)
             return outputs, mean_outputs(outputs, self.context, self.all_reduce) if is_custom and not step.is_prediction else {}
+
+        def run_phases() -> tuple[object, dict[str, tf.Tensor]]:
+            if not self.analyzes(model):
+                return phases(fn, shards)
+            replica = StepReplica(self.context, step, self.inputs, self.replica_count_reads, self.all_reduce)
+            analyzed = functools.partial(phases, corrected(fn, step, replica))
+            return run_analyzed(step, analyzed, tuple(shards), group.active_world.num_local)
 
         try:
             self.initial_values.broadcast_new()
             group.is_isolated = self.sync.is_local_step(call)
             if not group.is_isolated:
                 self.sync.before_synchronous_step()
-            batch = self._shard(batch)
-            if self.analyzes(model):
-                replica = StepReplica(self.context, step, self.inputs, self.replica_count_reads, self.all_reduce)
-                analyzed = functools.partial(phases, corrected(fn, step, replica))
-                results = run_analyzed(step, analyzed, tuple(batch), group.active_world.num_local)
-            else:
-                results = phases(fn, batch)
+            shards = self._shard(batch)
+            results = self._compiled(step, run_phases, jit) if jit and not tf.executing_eagerly() else run_phases()
             if group.is_isolated:
                 self.sync.record_written(list(step.written.values()))
             group.is_isolated = False
             self.initial_values.broadcast_new()
         finally:
             self.context.step, group.is_isolated = None, False
+        return results
+
+    def _compiled(self, step: Step, run_phases: Callable[[], _Result], jit: Jit) -> _Result:
+        """Has XLA compile compute and update; the exchange runs between them."""
+        notes = graph_state()
+
+        def traced() -> tuple[_Result, tf.Tensor | None]:
+            step.restart()
+            return run_phases(), notes.get("barrier")
+
+        devices = tf.distribute.get_strategy().extended.worker_devices
+        results, barrier = run_compiled(traced, devices, jit, reports=self.group.global_world.rank == 0)
+        if barrier is not None:
+            notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
         return results
 
     def analyzes(self, model: keras.Model | None) -> bool:

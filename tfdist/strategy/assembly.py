@@ -121,6 +121,7 @@ def assemble(options: Options) -> Assembly:
     to_owners = create_owner_reducer(backend, topology, groups) if groups else None
     small = SmallReducer(backend)
     executor = Executor(backend, coordinator, options.fusion_bytes, reducers.exact, reducers.compressed, to_owners, small)
+    executor.overlaps = topology.num_hosts > 1
     world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
     step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)

@@ -113,7 +113,7 @@ class Preflight:
             component.on_call_begin(call, trains=trains)
 
     def _check_features(self, model: keras.Model, *, trains: bool) -> None:
-        features = {**model_features(model), Feature.MULTI_PROCESS: self._strategy.size > 1}
+        features = dict(model_features(model))
         if trains:
             features |= optimizer_features(getattr(model, "optimizer", None))
             features[Feature.POWER_SGD] = isinstance(self._settings["compression"], dict) and self._settings["compression"]

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
 from tfdist.comm.tensors import Copies
+from tfdist.xla.scopes import is_compiled, outside_xla
 
 
 class Packer:
@@ -31,6 +32,8 @@ class Packer:
 
     def pack(self, values: list[Copies]) -> tf.Tensor:
         """Adds the copies of all values into one flat tensor, which may be overwritten."""
+        if _is_fused(values):
+            return self._concatenate(values)
         packed = self.pack_then(lambda array: array, values, values[0][0].dtype)
         lengths = [copies[0].shape.num_elements() for copies in values]
         packed.set_shape([None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]])
@@ -38,13 +41,38 @@ class Packer:
 
     def pack_then(self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType) -> tf.Tensor:
         """Packs, and returns what a function returns for the array, as a tensor of `dtype`."""
+        if _is_fused(values):
+            packed = self._concatenate(values)
+            with outside_xla():
+                return tf.numpy_function(function, [packed], dtype, stateful=False, name="tfdist_start")
         if any("GPU" in copy.device for copy in itertools.chain(*values)):
             # A GPU adds its copies faster than the host gets them.
             values = [[total] for total in sum_copies(values)]
         inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
         pack = functools.partial(self._pack, function, len(values[0]))
         # Not stateful, or it would wait for earlier messages; the variable prevents constant folding: the result is overwritten.
-        return tf.numpy_function(pack, inputs, dtype, stateful=False, name="tfdist_pack")
+        with outside_xla():
+            return tf.numpy_function(pack, inputs, dtype, stateful=False, name="tfdist_pack")
+
+    def _concatenate(self, values: list[Copies]) -> tf.Tensor:
+        """The same layout by TensorFlow's operations, which XLA fuses with those that compute the values."""
+        first = values[0][0]
+        lengths = [copies[0].shape.num_elements() for copies in values]
+        offsets = self._offsets(lengths, first.dtype.size)
+        gaps = [end - start - length for start, end, length in zip(offsets, offsets[1:], lengths, strict=False)]
+        flat = []
+        with tf.control_dependencies(None):  # it belongs to the segment of its values, and not after the messages before it
+            with outside_xla():
+                zero = tf.cast(self._no_constant.read_value(), first.dtype)
+            for copies in zip(*values, strict=True):
+                with tf.device(copies[0].device):
+                    parts = [tf.reshape(copy, [-1]) for copy in copies]
+                    parts[-1] += zero  # neither a constant nor an input itself, since the result is overwritten
+                    padded = [
+                        [part, tf.zeros([gap], first.dtype)] if gap else [part] for part, gap in zip(parts, gaps, strict=True)
+                    ]
+                    flat.append(tf.concat(list(itertools.chain(*padded)), 0))
+            return sum_copies([flat])[0]
 
     def _pack(self, function: Callable[[np.ndarray], object], count: int, no_constant: np.ndarray, *arrays: np.ndarray) -> object:
         del no_constant
@@ -64,6 +92,10 @@ class Packer:
 
 def unpack(total: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
     """Views of the packed sums, in the shapes of some tensors."""
+    if _is_fused([like]):
+        lengths = [tensor.shape.num_elements() for tensor in like]
+        parts = zip(aligned_offsets(lengths, total.dtype.size), lengths, like, strict=False)
+        return [tf.reshape(tf.slice(total, [start], [length]), tensor.shape) for start, length, tensor in parts]
     shapes = [tuple(tensor.shape) if tensor.shape.is_fully_defined() else None for tensor in like]
     unknown = [tf.shape(tensor) for tensor, shape in zip(like, shapes, strict=True) if shape is None]
 
@@ -74,7 +106,8 @@ def unpack(total: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
         return [array[start : start + math.prod(shape)].reshape(shape) for start, shape in zip(offsets, whole, strict=False)]
 
     dtypes = [total.dtype] * len(like)
-    views = tf.nest.flatten(tf.numpy_function(views_of, [total, *unknown], dtypes, stateful=False, name="tfdist_unpack"))
+    with outside_xla():
+        views = tf.nest.flatten(tf.numpy_function(views_of, [total, *unknown], dtypes, stateful=False, name="tfdist_unpack"))
     for view, tensor in zip(views, like, strict=True):
         view.set_shape(tensor.shape)
     return views
@@ -89,6 +122,10 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
     """Undoes `join`, given tensors of the original shapes."""
     parts = tf.split(total, [tensor.shape.num_elements() for tensor in like])
     return [tf.reshape(part, tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+
+def _is_fused(values: list[Copies]) -> bool:
+    return is_compiled() and all(copy.shape.is_fully_defined() for copies in values for copy in copies)
 
 
 def _add_up(copies: Sequence[np.ndarray], out: np.ndarray) -> None:

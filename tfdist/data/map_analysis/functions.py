@@ -30,7 +30,8 @@ Found = Kind | str  # the kind of a tensor, or why it is unknown
 
 def trace(function: Callable[..., object], element_spec: object) -> tf.types.experimental.ConcreteFunction:
     """Traces a function as `map` does, with the first axis of each dense tensor unknown. Raises what the function raises."""
-    any_dataset = tf.data.experimental.to_variant(tf.data.Dataset.range(0))
+    # In a graph a real dataset would be stateful, and so be created in each step.
+    any_dataset = tf.data.experimental.to_variant(tf.data.Dataset.range(0)) if tf.executing_eagerly() else tf.raw_ops.OptionalNone()
     dataset = tf.data.experimental.from_variant(any_dataset, tf.nest.map_structure(with_unknown_batch_size, element_spec))
     return dataset.map(function)._map_func.function
 

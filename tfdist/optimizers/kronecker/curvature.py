@@ -16,6 +16,7 @@ from tfdist.optimizers.kronecker.layer_taps import take_uses, Use, weight_of
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.step.components import Updater
 from tfdist.step.runner import runner_of
+from tfdist.xla.scopes import outside_xla
 
 _log = logging.getLogger(__name__)
 _MIN_FOLDED_SIZE = 128
@@ -159,7 +160,8 @@ class Curvature:
 
         weights = tf.reduce_sum(tf.cast(first_copy(weight_of(block.layer)).read_value(), tf.float32))
         given = [*self.factors(block), damping, weights]
-        inverses = tf.numpy_function(invert, given, [tf.float32, tf.float32], name="tfdist_inverses")
+        with outside_xla():
+            inverses = tf.numpy_function(invert, given, [tf.float32, tf.float32], name="tfdist_inverses")
         return [tf.ensure_shape(inverse, shape) for inverse, shape in zip(inverses, block.shapes, strict=True)]
 
 

@@ -16,6 +16,7 @@ from tfdist.errors import UnsupportedStepError
 from tfdist.sync.bounded_staleness import BoundedStaleness
 from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
 from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
+from tfdist.xla.scopes import outside_xla
 
 
 class StaleGradients(LocalStepPolicy):
@@ -41,7 +42,9 @@ class StaleGradients(LocalStepPolicy):
         def exchange(*arrays: np.ndarray) -> np.ndarray:
             return self._exchange_later(number, *map(np.array, arrays))
 
-        return unpack(tf.numpy_function(exchange, [packed, weights], tf.float32, name="tfdist_delay"), gradients)
+        with outside_xla():
+            delayed = tf.numpy_function(exchange, [packed, weights], tf.float32, name="tfdist_delay")
+        return unpack(delayed, gradients)
 
     def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
         self.handed_bytes += packed.nbytes

@@ -1,0 +1,89 @@
+"""Hands `jit_compile` of Keras 3 to the strategy, which compiles a step around its collectives."""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import inspect
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, keras_module
+from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import is_ours
+from tfdist.xla.compiler import Jit
+
+# Keras's step functions call `Strategy.run`, which has no argument for it.
+_requested: contextvars.ContextVar[Jit] = contextvars.ContextVar("tfdist_jit", default=False)
+
+
+def requested_jit() -> Jit:
+    """What the model whose step function is running was compiled with."""
+    return _requested.get()
+
+
+@patch("Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, collectives included.")
+def patch_jit_compile(patch: Patch) -> None:
+    """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""
+    trainer = keras_module("src.trainers.trainer")
+    compile_model, resolve, setting = keras.Model.compile, keras.Model._resolve_auto_jit_compile, keras.Model.jit_compile
+
+    def resolve_auto(self: keras.Model) -> bool:
+        if not is_ours(self.distribute_strategy):
+            return resolve(self)
+        return has_accelerator() and trainer.model_supports_jit(self)
+
+    def set_jit_compile(self: keras.Model, value: bool) -> None:
+        if not is_ours(self.distribute_strategy):
+            setting.fset(self, value)
+            return
+        vars(self)["tfdist_jit_is_auto"] = False
+        if value and trainer.model_supports_jit(self):
+            self._jit_compile = True
+        else:
+            setting.fset(self, value)  # warns of a layer that does not support it
+
+    @functools.wraps(compile_model)
+    def compile_and_note(self: keras.Model, *args: object, **kwargs: object) -> None:
+        compile_model(self, *args, **kwargs)  # sets what "auto" resolves to, as it would the user's True
+        given = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
+        vars(self)["tfdist_jit_is_auto"] = given.get("jit_compile", "auto") == "auto"
+
+    patch.set(keras.Model, "compile", compile_and_note)
+    patch.set(keras.Model, "_resolve_auto_jit_compile", resolve_auto)
+    patch.set(keras.Model, "jit_compile", setting.setter(set_jit_compile))
+    for kind in ("train", "test", "predict"):
+        patch.set(keras.Model, f"make_{kind}_function", _leaving_xla_to_strategy(kind))
+
+
+def has_accelerator() -> bool:
+    """Whether Keras would compile by default."""
+    return any(device.device_type != "CPU" for device in tf.config.list_physical_devices())
+
+
+def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
+    make, name = getattr(keras.Model, f"make_{kind}_function"), f"{kind}_function"
+
+    @functools.wraps(make)
+    def make_function(self: keras.Model, force: bool = False) -> object:
+        if not is_ours(self.distribute_strategy) or not self.jit_compile or (getattr(self, name) is not None and not force):
+            return make(self, force)
+        self._jit_compile = False
+        try:
+            make(self, force)
+        finally:
+            self._jit_compile = True
+        is_auto = vars(self).get("tfdist_jit_is_auto", True)  # a model that was never compiled
+        setattr(self, name, functools.partial(_call_with, "auto" if is_auto else True, getattr(self, name)))
+        return None
+
+    return make_function
+
+
+def _call_with(jit: Jit, function: Callable[..., object], *args: object) -> object:
+    token = _requested.set(jit)
+    try:
+        return function(*args)
+    finally:
+        _requested.reset(token)

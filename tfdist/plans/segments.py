@@ -1,0 +1,55 @@
+"""Cuts the graph of a step into segments that XLA compiles, between the operations that must run outside of it."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Node(NamedTuple):
+    """An operation of a graph.
+
+    Attributes:
+        needs: The indices of the nodes that must run before it; all are lower than its own.
+        device: The device for which it can be compiled; None if it must run outside of XLA.
+    """
+
+    needs: Sequence[int]
+    device: str | None
+
+
+def plan_segments(nodes: Sequence[Node]) -> list[list[int]]:
+    """Groups the nodes that can be compiled, such that no path leaves a group and returns to it.
+
+    ```
+    barrier -> forward, backward, pack -> all-reduce -> unpack, update
+               '------ segment ------'                  '- segment -'
+    ```
+
+    Each node gets a level, which rises along each edge that enters a segment from outside. A node outside of XLA gets the lowest
+    level that it can have, so that messages leave early. All others get the highest: then the forward pass stays with the backward
+    pass, although it need not wait for the barrier, and optimizer state is read where it is updated. A segment is the nodes of one
+    level and device.
+
+    Example:
+        >>> forward, barrier, backward = Node([], "GPU:0"), Node([], None), Node([0, 1], "GPU:0")
+        >>> all_reduce, read_state, update = Node([2], None), Node([], "GPU:0"), Node([3, 4], "GPU:0")
+        >>> plan_segments([forward, barrier, backward, all_reduce, read_state, update])
+        [[0, 2], [4, 5]]
+    """
+
+    def rise(source: int, target: int) -> int:
+        return nodes[target].device is not None and nodes[source].device != nodes[target].device
+
+    lowest: list[int] = []
+    for index, node in enumerate(nodes):
+        lowest.append(max((lowest[source] + rise(source, index) for source in node.needs), default=0))
+    levels = [max(lowest, default=0)] * len(nodes)
+    for index in reversed(range(len(nodes))):
+        if nodes[index].device is None:
+            levels[index] = lowest[index]
+        for source in nodes[index].needs:
+            levels[source] = min(levels[source], levels[index] - rise(source, index))
+    segments: dict[tuple[int, str], list[int]] = {}
+    for index, node in enumerate(nodes):
+        if node.device is not None:
+            segments.setdefault((levels[index], node.device), []).append(index)
+    return [segments[key] for key in sorted(segments)]

@@ -1,0 +1,1 @@
+"""Compiles a step with XLA, in segments between its collectives."""

@@ -1,0 +1,100 @@
+"""Traces a step, and calls it with all but its collectives compiled by XLA."""
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Literal, TypeAlias, TypeVar
+
+import tensorflow as tf
+from tensorflow.core.framework.function_pb2 import FunctionDef
+from tensorflow.core.function.polymorphism import function_type
+from tensorflow.python.eager import context
+from tensorflow.python.eager.polymorphic_function import atomic_function
+from tensorflow.python.framework import func_graph
+from tensorflow.python.ops import control_flow_ops
+
+from tfdist.cluster.notice import notice
+from tfdist.errors import CompilationError
+from tfdist.xla.placement import PlacedGraph, short_name
+from tfdist.xla.rewriting import rewrite
+from tfdist.xla.scopes import COMPILED
+
+_log = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
+Jit: TypeAlias = bool | Literal["auto"]
+"""Whether to compile a step; "auto" if it may run uncompiled where XLA cannot compile it."""
+
+
+def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, *, reports: bool = True) -> _Result:
+    """Traces `step`, and calls it in the current graph, compiled.
+
+    XLA compiles for one device, and cannot call a backend. So the traced graph is cut at each collective, and each part becomes a
+    compiled function. That needs nothing of the step's code, which may be the user's and have several optimizers.
+
+    Args:
+        step: Runs all local replicas.
+        devices: Those of the replicas.
+        jit: True or "auto".
+        reports: Whether this rank logs a fallback.
+
+    Raises:
+        CompilationError: If `jit` is True, and the step has an operation for which XLA has no kernel.
+    """
+    graph = _trace(step)
+    replicas = [name for name in map(short_name, devices) if name]
+    captured = graph.external_captures
+    placed = PlacedGraph(graph, [_device_of(tensor) for tensor in captured], replicas, replicas[0])
+    unsupported = {each.op.type: each.op.name for each in reversed(placed.walk()) if each.is_unsupported}
+    if unsupported and jit is True:
+        raise CompilationError(
+            "XLA cannot compile some operations of the step. Move them into the dataset, as for strings or Python functions, or "
+            "compile the model with jit_compile=False.",
+            operations=unsupported,
+        )
+    if unsupported and reports:
+        notice(_log, "The step is not compiled, since XLA has no kernel for %s.", ", ".join(sorted(unsupported)))
+    functions: dict[str, FunctionDef] = {}
+    outputs = _call(rewrite(placed, functions, compiles=not unsupported), functions, graph)
+    for output, traced in zip(outputs, graph.outputs, strict=True):
+        output.set_shape(traced.shape)
+    remaining = iter(outputs)
+    flat = [each if each is None else next(remaining) for each in tf.nest.flatten(graph.structured_outputs, expand_composites=True)]
+    return tf.nest.pack_sequence_as(graph.structured_outputs, flat, expand_composites=True)
+
+
+def _trace(step: Callable[[], object]) -> tf.Graph:
+    """Traces as `tf.function(jit_compile=True)` does: the gradients of branches and loops differ in XLA's context."""
+    graph, in_xla = func_graph.FuncGraph("tfdist_step"), control_flow_ops.XLAControlFlowContext()
+    setattr(graph, COMPILED, True)
+    in_xla.Enter()
+    try:
+        return func_graph.func_graph_from_py_func(graph.name, step, (), {}, func_graph=graph)
+    finally:
+        in_xla.Exit()
+
+
+def _device_of(tensor: tf.Tensor) -> str | None:
+    """The device of the variable that a captured tensor is the handle of."""
+    while tensor.dtype == tf.resource and tf.is_symbolic_tensor(tensor):
+        outer = [external for external, internal in getattr(tensor.graph, "captures", ()) if internal is tensor]
+        if not outer:
+            break
+        (tensor,) = outer
+    return short_name(tensor.device) if tensor.dtype == tf.resource else None
+
+
+def _call(main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph) -> list[tf.Tensor]:
+    """Calls a function on what `traced` has captured. The current graph keeps the functions alive."""
+    graph = tf.compat.v1.get_default_graph()
+    for function in traced._functions.values():
+        graph._add_function_recursive(function)
+    for name, definition in functions.items():
+        if not context.context().has_function(name):
+            context.context().add_function_def(definition)
+        graph._add_function_recursive(atomic_function.AtomicFunction(name, context.context(), function_type.FunctionType([])))
+    dtypes = [tensor.dtype for tensor in traced.outputs]
+    attributes = {
+        "f": tf.compat.v1.AttrValue(func=tf.compat.v1.NameAttrList(name=main.signature.name)),
+        "Tin": tf.compat.v1.AttrValue(list={"type": [each.type for each in main.signature.input_arg]}),
+        "Tout": tf.compat.v1.AttrValue(list={"type": [each.type for each in main.signature.output_arg]}),
+    }
+    return list(graph._create_op_internal("StatefulPartitionedCall", traced.external_captures, dtypes, attrs=attributes).outputs)

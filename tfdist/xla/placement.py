@@ -1,0 +1,171 @@
+"""Decides for each operation of a traced step whether XLA compiles it, and for which device."""
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+
+import tensorflow as tf
+from tensorflow.python.framework import kernels
+
+from tfdist.xla.scopes import Outside, reason_of
+
+_FUNCTION_ATTRIBUTES: dict[str, tuple[str, ...]] = {
+    **dict.fromkeys(("PartitionedCall", "StatefulPartitionedCall"), ("f",)),
+    **dict.fromkeys(("If", "StatelessIf"), ("then_branch", "else_branch")),
+    **dict.fromkeys(("Case", "StatelessCase"), ("branches",)),
+    **dict.fromkeys(("While", "StatelessWhile"), ("cond", "body")),
+}
+Devices = Sequence[str | None]
+"""The device of each input of a graph, if it is a variable."""
+
+
+@dataclasses.dataclass(eq=False)
+class Placed:
+    """An operation with its place.
+
+    Attributes:
+        node: A copy of its definition.
+        device: Where it runs, as "GPU:0"; None if anywhere.
+        reason: Why it runs outside of XLA; None if it is compiled.
+        bodies: The placed functions that it calls, by name.
+        is_unsupported: Whether it is the user's, and XLA has no kernel for it.
+    """
+
+    op: tf.Operation
+    node: tf.compat.v1.NodeDef
+    device: str | None
+    reason: Outside | None
+    bodies: dict[str, "PlacedGraph"] = dataclasses.field(default_factory=dict)
+    is_unsupported: bool = False
+
+
+class PlacedGraph:
+    """The operations that a function graph runs, in topological order, without its inputs.
+
+    Args:
+        graph: The graph.
+        variables: The devices of its inputs.
+        replicas: The devices of the replicas; what is on others is not compiled.
+        default: The device of an operation that neither names one nor follows an input.
+    """
+
+    def __init__(self, graph: tf.Graph, variables: Devices, replicas: Sequence[str], default: str) -> None:
+        self.graph, self._replicas, self._default = graph, replicas, default
+        self._variables = {tensor.name: device for tensor, device in zip(graph.inputs, variables, strict=True)}
+        self._dynamic: set[str] = set()
+        self.operations: dict[tf.Operation, Placed] = {}
+        for op in _needed(graph):
+            self.operations[op] = self._place(op)
+
+    def walk(self) -> list[Placed]:
+        """Its operations, and those of the functions that they call."""
+        own = list(self.operations.values())
+        return own + [inner for placed in own for body in placed.bodies.values() for inner in body.walk()]
+
+    def _place(self, op: tf.Operation) -> Placed:
+        node = op.node_def
+        placed = Placed(op, node, self._device_of(op), reason_of(node))
+        if any(tensor.name in self._dynamic for tensor in op.inputs):
+            placed.reason = Outside.DYNAMIC
+        if placed.reason is Outside.DYNAMIC:  # integers may be sizes
+            self._dynamic.update(each.name for each in op.outputs if each.dtype.is_integer or not each.shape.is_fully_defined())
+        for output in op.outputs:
+            if output.dtype == tf.resource:
+                self._variables[output.name] = placed.device
+        if placed.reason is None and op.type != "Const":
+            self._place_bodies(placed)
+            is_foreign = placed.device not in (None, *self._replicas)
+            placed.is_unsupported = not placed.bodies and not is_foreign and not _has_kernel(op, node, self._default)
+            if placed.is_unsupported or is_foreign or self._crosses_devices(placed):
+                placed.reason = Outside.HOST
+        return placed
+
+    def _device_of(self, op: tf.Operation) -> str | None:
+        if op.type == "Const":
+            return None
+        variables = [self._variables.get(tensor.name) for tensor in op.inputs if tensor.dtype == tf.resource]
+        sources = [self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations]
+        followed = [source.device for source in sources if source.device in self._replicas]
+        own = [short_name(op.device)] if _functions_of(op) else []  # a function may use the variables of several devices
+        return next(filter(None, [*own, *variables, short_name(op.device), *followed]), self._default)
+
+    def _place_bodies(self, placed: Placed) -> None:
+        """A call, branch or loop is compiled as a whole if all in it can be, on its device; else its functions are cut too."""
+        op = placed.op
+        for name in _functions_of(op):
+            graph = op.graph._get_function(name).graph
+            arguments = op.inputs[len(op.inputs) - len(graph.inputs) :]
+            if len(arguments) != len(graph.inputs):  # the function of a dataset
+                return placed.bodies.clear()
+            variables = [self._variables.get(tensor.name) for tensor in arguments]
+            placed.bodies[name] = PlacedGraph(graph, variables, self._replicas, placed.device or self._default)
+        inner = [each for body in placed.bodies.values() for each in body.operations.values()]
+        if any(each.reason is not None or each.device not in (None, placed.device) for each in inner):
+            placed.reason = Outside.HOST
+        return None
+
+    def _crosses_devices(self, placed: Placed) -> bool:
+        """Whether it takes an array from another device, as the sum of the replicas' gradients does.
+
+        In a segment it would make the work of its own device before it wait for the other device.
+        """
+        sources = [self.operations.get(tensor.op) for tensor in placed.op.inputs if tensor.shape.rank != 0]
+        return any(source.reason is None and source.device not in (None, placed.device) for source in sources if source)
+
+
+@functools.cache
+def short_name(device: str) -> str | None:
+    """The type and index of a device, as "GPU:0"; None if it names none."""
+    spec = tf.DeviceSpec.from_string(device)
+    return spec.device_type and f"{spec.device_type}:{spec.device_index or 0}"
+
+
+def _needed(graph: tf.Graph) -> list[tf.Operation]:
+    """The operations that the results and side effects need. The order of creation will not do: inputs can be replaced later."""
+    seen, order = {tensor.op for tensor in graph.inputs}, []
+    roots = sorted({*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: -op._id)
+    stack = [(op, False) for op in roots]
+    while stack:
+        op, is_ready = stack.pop()
+        if is_ready:
+            order.append(op)
+        elif op not in seen:
+            seen.add(op)
+            sources = [*(tensor.op for tensor in op.inputs), *sorted(op.control_inputs, key=lambda each: each._id)]
+            stack += [(op, True), *((source, False) for source in reversed(sources))]
+    return order
+
+
+def _functions_of(op: tf.Operation) -> list[str]:
+    values = [op.get_attr(name) for name in _FUNCTION_ATTRIBUTES.get(op.type, ())]
+    return [each.name for value in values for each in (value if isinstance(value, list) else [value])]
+
+
+def _has_kernel(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
+    if op.type == "Assert":  # takes strings, and is dropped as in one process
+        return True
+    if any(tensor.dtype == tf.string for tensor in (*op.inputs, *op.outputs)):
+        return False
+    return any(
+        all(
+            {node.attr[name].type, *node.attr[name].list.type} - {0} <= allowed
+            for name, allowed in constraints
+            if name in node.attr
+        )
+        for constraints in _kernels(op.type, device.partition(":")[0])
+    )
+
+
+@functools.cache
+def _kernels(op_type: str, device_type: str) -> list[list[tuple[str, set[int]]]]:
+    """For each of XLA's kernels of an operation, the dtypes that it allows for each attribute."""
+    _register_kernels()
+    found = [each for each in kernels.get_registered_kernels_for_op(op_type).kernel if each.device_type == f"XLA_{device_type}_JIT"]
+    return [[(constraint.name, set(constraint.allowed_values.list.type)) for constraint in each.constraint] for each in found]
+
+
+@functools.cache
+def _register_kernels() -> None:
+    """TensorFlow registers XLA's kernels when it first compiles."""
+    with tf.init_scope(), tf.device("CPU:0"):
+        tf.function(lambda value: -value, jit_compile=True, autograph=False)(tf.zeros([]))

@@ -1,0 +1,194 @@
+"""Rewrites a traced step into a function that calls its compiled segments."""
+
+import hashlib
+from collections.abc import Iterable, Sequence
+
+import tensorflow as tf
+from tensorflow.core.framework.function_pb2 import FunctionDef
+
+from tfdist.plans.segments import Node, plan_segments
+from tfdist.xla.placement import Placed, PlacedGraph
+from tfdist.xla.scopes import Outside
+
+_MIN_OPERATIONS = 12
+"""A smaller segment takes longer to launch than to run as it is."""
+_FREE = frozenset(("Identity", "NoOp", "ReadVariableOp"))
+_MUST_COMPILE = "_XlaMustCompile"
+Segment = list[Placed]
+
+
+def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: bool = True) -> FunctionDef:
+    """A function that computes what a graph does, by compiled segments; it and those that it calls are added to `functions`."""
+    segments = _find_segments(graph) if compiles else []
+    for placed in graph.operations.values():
+        if compiles and placed.reason is Outside.HOST and placed.bodies:
+            _rewrite_bodies(placed, functions)
+    inside = {placed.op for segment in segments for placed in segment}
+    rest = [placed for placed in graph.operations.values() if placed.op not in inside and placed.op.type != "Const"]
+    outputs, effects = graph.graph.outputs, set(graph.graph.control_outputs)
+    outer = _Function(graph, graph.graph.inputs, rest)
+    used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
+    used += [tensor for segment in segments for tensor in _inputs_of(segment)]
+    calls = []
+    for number, segment in enumerate(segments):
+        own = {placed.op for placed in segment}
+        inputs, results = _inputs_of(segment), _unique(tensor for tensor in used if tensor.op in own)
+        function = _Function(graph, inputs, segment).build(results, [op for op in effects if op in own], functions, compiles=True)
+        name = f"segment_{number}"
+        outer.names.update(dict.fromkeys(own, name))
+        outer.tensors.update((tensor.name, f"{name}:output:{index}") for index, tensor in enumerate(results))
+        calls.append((name, function, inputs, segment))
+    for call in calls:
+        outer.add_call(*call)
+    return outer.build(outputs, effects, functions, compiles=False)
+
+
+def _find_segments(graph: PlacedGraph) -> list[Segment]:
+    operations = [placed for placed in graph.operations.values() if placed.op.type != "Const"]
+    index = {placed.op: number for number, placed in enumerate(operations)}
+    needs = [
+        [index[op] for op in (*(t.op for t in placed.op.inputs), *_controls(placed.op)) if op in index] for placed in operations
+    ]
+    outside = {placed for placed in operations if placed.reason is not None}
+
+    def plan() -> list[Segment]:
+        nodes = [
+            Node(needed, None if placed in outside else placed.device) for placed, needed in zip(operations, needs, strict=True)
+        ]
+        return [[operations[number] for number in segment] for segment in plan_segments(nodes)]
+
+    def torn_lists(segments: list[Segment]) -> list[Placed]:
+        """XLA cannot pass on a list of tensors, such as the activations of a loop."""
+        crossing = [*graph.graph.outputs, *(tensor for placed in outside for tensor in placed.op.inputs)]
+        crossing += [tensor for segment in segments for tensor in _inputs_of(segment)]
+        names = {tensor.name for tensor in crossing if tensor.dtype == tf.variant}
+        return [each for segment in segments for each in segment if names & {t.name for t in (*each.op.inputs, *each.op.outputs)}]
+
+    segments = plan()
+    if torn_lists(segments):  # it is better to give up the overlap than to leave a loop uncompiled
+        outside = {placed for placed in outside if placed.reason is not Outside.BOUNDARY}
+        segments = plan()
+    while torn := torn_lists(segments):
+        outside.update(torn)
+        segments = plan()
+    shared = {tensor.op for segment in segments for tensor in _inputs_of(segment)}
+    segments = [_without_shared_reads(segment, shared) for segment in segments]
+    return [segment for segment in segments if _size(segment) >= _MIN_OPERATIONS]
+
+
+def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:
+    """XLA would copy a weight that a later segment needs too; TensorFlow reads it without a copy."""
+    own = {placed.op for placed in segment}
+
+    def is_shared_read(op: tf.Operation) -> bool:
+        return op.type == "ReadVariableOp" and op in shared and own.isdisjoint([op.inputs[0].op, *_controls(op)])
+
+    return [placed for placed in segment if not is_shared_read(placed.op)]
+
+
+def _size(operations: Iterable[Placed]) -> int:
+    bodies = [body.operations.values() for placed in operations for body in placed.bodies.values()]
+    return sum(placed.op.type not in _FREE for placed in operations) + sum(map(_size, bodies))
+
+
+def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef]) -> None:
+    names = {name: rewrite(body, functions).signature.name for name, body in placed.bodies.items()}
+    for value in placed.node.attr.values():
+        for function in [value.func] if value.HasField("func") else value.list.func:
+            function.name = names[function.name]
+    placed.node.attr.pop(_MUST_COMPILE, None)
+
+
+def _unique(tensors: Iterable[tf.Tensor]) -> list[tf.Tensor]:
+    return list({tensor.name: tensor for tensor in tensors}.values())
+
+
+def _inputs_of(segment: Segment) -> list[tf.Tensor]:
+    own = {placed.op for placed in segment}
+    return _unique(t for placed in segment for t in placed.op.inputs if t.op not in own and t.op.type != "Const")
+
+
+def _controls(op: tf.Operation) -> list[tf.Operation]:
+    """What an operation waits for. Each function gets its own copy of a constant, so consumers wait for what that did."""
+    constants = [each for each in (*(tensor.op for tensor in op.inputs), *op.control_inputs) if each.type == "Const"]
+    return [each for each in op.control_inputs if each.type != "Const"] + [each for const in constants for each in _controls(const)]
+
+
+class _Function:
+    """Builds a function of some operations of a graph.
+
+    Nodes are numbered, and the function is named by its content: what a retraced step has not changed is not compiled again.
+
+    Attributes:
+        names: The node that runs each operation.
+        tensors: How nodes refer to each tensor, by its name in the graph.
+    """
+
+    def __init__(self, graph: PlacedGraph, inputs: Sequence[tf.Tensor], operations: Sequence[Placed]) -> None:
+        self._graph, self._definition = graph, FunctionDef()
+        self._operations: list[Placed] = []
+        self.names: dict[tf.Operation, str] = {}
+        self.tensors: dict[str, str] = {}
+        for index, tensor in enumerate(inputs):
+            self._definition.signature.input_arg.add(name=f"input_{index}", type=tensor.dtype.as_datatype_enum)
+            self.tensors[tensor.name] = f"input_{index}"
+        for placed in operations:
+            self._declare(placed)
+
+    def _declare(self, placed: Placed) -> None:
+        name = self.names[placed.op] = f"{placed.op.name.rpartition('/')[2].rstrip('_0123456789')}_{len(self._operations)}"
+        self._operations.append(placed)
+        references = []
+        for output in placed.op.op_def.output_arg:
+            count = placed.node.attr[output.number_attr].i if output.number_attr else 1
+            count = len(placed.node.attr[output.type_list_attr].list.type) if output.type_list_attr else count
+            references += [f"{name}:{output.name}:{index}" for index in range(count)]
+        self.tensors.update(zip((tensor.name for tensor in placed.op.outputs), references, strict=True))
+
+    def _refer_to(self, tensor: tf.Tensor) -> str:
+        if tensor.name not in self.tensors:
+            self._declare(self._graph.operations[tensor.op])  # a constant
+        return self.tensors[tensor.name]
+
+    def _wait_for(self, operations: Iterable[tf.Operation]) -> list[str]:
+        return sorted({f"^{self.names[op]}" for op in operations if op in self.names})
+
+    def add_call(self, name: str, function: FunctionDef, inputs: Sequence[tf.Tensor], segment: Segment) -> None:
+        """Adds a node that calls a compiled segment."""
+        node = self._definition.node_def.add(name=name, op="StatefulPartitionedCall", device=f"/device:{segment[0].device}")
+        controls = self._wait_for(op for placed in segment for op in _controls(placed.op))
+        node.input.extend([*map(self._refer_to, inputs), *(each for each in controls if each != f"^{name}")])
+        node.attr["f"].func.name, node.attr[_MUST_COMPILE].b = function.signature.name, True
+        node.attr["Tin"].list.type.extend(each.type for each in function.signature.input_arg)
+        node.attr["Tout"].list.type.extend(each.type for each in function.signature.output_arg)
+        for each in ("config", "config_proto", "executor_type"):
+            node.attr[each].s = b""
+
+    def build(
+        self, outputs: Sequence[tf.Tensor], effects: Iterable[tf.Operation], functions: dict[str, FunctionDef], *, compiles: bool
+    ) -> FunctionDef:
+        """Finishes the function, and adds it to `functions`."""
+        definition, signature = self._definition, self._definition.signature
+        for index, tensor in enumerate(outputs):
+            signature.output_arg.add(name=f"output_{index}", type=tensor.dtype.as_datatype_enum)
+            definition.ret[f"output_{index}"] = self._refer_to(tensor)
+        for placed in self._operations:  # grows by the constants
+            node = definition.node_def.add()
+            node.CopyFrom(placed.node)
+            node.name, node.device = self.names[placed.op], "" if compiles else node.device
+            controls = [] if node.op == "Const" else self._wait_for(_controls(placed.op))
+            node.input[:] = [*map(self._refer_to, placed.op.inputs), *controls]
+            for name in ("_class", "_gradient_op_type"):  # refer to other nodes, or differ between traces
+                node.attr.pop(name, None)
+            if not compiles and placed.bodies and "Call" not in node.op:
+                node.attr["_lower_using_switch_merge"].b = True  # as outside of XLA: else it runs on one device
+        waited_for = {op for placed in self._graph.operations.values() for op in placed.op.control_inputs} if compiles else set()
+        for name in sorted({self.names[op] for op in (*effects, *waited_for) if op in self.names and op.type != "Const"}):
+            signature.control_output.append(f"effect_{len(signature.control_output)}")
+            definition.control_ret[signature.control_output[-1]] = name
+        signature.is_stateful = True
+        if compiles:
+            definition.attr[_MUST_COMPILE].b = definition.attr["_noinline"].b = True
+        digest = hashlib.sha256(definition.SerializeToString(deterministic=True)).hexdigest()[:16]
+        signature.name = f"tfdist_{'segment' if compiles else 'step'}_{digest}"
+        return functions.setdefault(signature.name, definition)
