@@ -63,16 +63,12 @@ class AsyncRunner:
             first_own = [each.direction for active in passes for each in active if each.stage == self._stages.own.start]
             self._stages.neighbors.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
         first = self._base + tf.constant(self._number, tf.int64)
-        self._state = self._step(passes)(self._state, batches, self._base, first)
-        self._number += len(batches)
-
-    def _step(self, passes: Rounds) -> Callable[..., State]:
-        """The compiled function of some rounds: one for filling the pipeline, one for the steady state, and so on."""
-        if passes not in self._compiled:
+        if passes not in self._compiled:  # one function for filling the pipeline, one for the steady state, and so on
             # TensorFlow counts retraces by function, and warns; each partial counts as a function of its own.
             step = functools.partial(self._run, passes)
             self._compiled[passes] = tf.function(step, reduce_retracing=True, autograph=False)
-        return self._compiled[passes]
+        self._state = self._compiled[passes](self._state, batches, self._base, first)
+        self._number += len(batches)
 
     def _run(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
         return self._stages.run(lambda: self._rounds(passes, state, batches, base, first))

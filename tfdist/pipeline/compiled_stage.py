@@ -109,11 +109,11 @@ class CompiledStage:
     def _call(self, inputs: list[tf.Tensor], weights: list[tf.Tensor]) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
         """The outputs and the losses of the layers; masks are among inputs and outputs as tensors of their own."""
         part, tensors = self._part, dict(zip(self._part.takes, inputs, strict=True))
-        for tensor, mask in part.masks.used.items():
+        for tensor, mask in part.masks_used.items():
             attach_mask(tensors[tensor], tensors[mask])
         outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.uses], weights)
         tensors.update(zip(part.makes, outputs, strict=True))
-        return [*outputs, *(mask_of(tensors[i]) for i in part.masks.made.values())], losses
+        return [*outputs, *(mask_of(tensors[i]) for i in part.masks_made.values())], losses
 
     def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}

@@ -152,7 +152,11 @@ class _Simulation:
 
     def advance(self) -> bool:
         """Advances to the next end of a pass or arrival of a message; returns whether there is one."""
-        self._begin()
+        for rank, slots in self.left.items():
+            if rank not in self.running and slots and self._is_ready(rank, slots[0]):
+                slot = slots.popleft()
+                cost = self.costs[slot.stage]
+                self.running[rank] = slot, max(_EPSILON_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s)
         busy = collections.Counter(self.host_of[rank] for rank in self.running)
         speeds = {rank: 1 / busy[self.host_of[rank]] if self.share_cores else 1.0 for rank in self.running}
         ends_s = [left_s / speeds[rank] for rank, (_, left_s) in self.running.items()]
@@ -167,13 +171,6 @@ class _Simulation:
                 del self.running[rank]
                 self._send(rank, slot)
         return True
-
-    def _begin(self) -> None:
-        for rank, slots in self.left.items():
-            if rank not in self.running and slots and self._is_ready(rank, slots[0]):
-                slot = slots.popleft()
-                cost = self.costs[slot.stage]
-                self.running[rank] = slot, max(_EPSILON_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s)
 
     def _is_ready(self, rank: int, slot: Slot) -> bool:
         """Whether a pass has its input from another stage; the passes of its own stage are in order anyway."""

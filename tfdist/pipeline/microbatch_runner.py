@@ -62,15 +62,12 @@ class MicrobatchRunner:
                 passes.forward(slot.stage, weights[slot.stage])
             else:
                 found = passes.backward(slot.stage, weights[slot.stage])
-                gradients[slot.stage] = self._add(slot.stage, gradients.get(slot.stage), found)
+                if slot.stage in gradients:  # accumulated at once, so that at most two sets of gradients exist at a time
+                    with stages.device(slot.stage):
+                        pairs = zip(gradients[slot.stage], found, strict=True)
+                        found = [None if one is None else one + other for one, other in pairs]
+                gradients[slot.stage] = found
         if len(stages) - 1 not in stages.own:
             stages.update_metrics_empty()
         totals = [each for k in stages.own for each in gradients[k]]
         stages.apply(totals, [each for k in stages.own for each in stages.variables[k]], step_number(self._optimizer))
-
-    def _add(self, k: int, total: list[tf.Tensor | None] | None, found: list[tf.Tensor | None]) -> list[tf.Tensor | None]:
-        """Accumulates at once, so that at most two sets of gradients exist at a time."""
-        if total is None:
-            return found
-        with self._stages.device(k):
-            return [None if one is None else one + other for one, other in zip(total, found, strict=True)]

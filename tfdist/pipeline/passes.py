@@ -50,7 +50,10 @@ class Passes:
         self._done[self._busy(k)] = [tensor.op for tensor in minibatch["tensors"].values()]
         self._state["saved"][k].append({"saved": saved, "weights": list(stashed_weights)})
         if k + 1 == len(stages):
-            self._compute_loss(minibatch)
+            self._ended.append(minibatch)
+            if len(self._ended) == self._together:
+                self._state["back"][-1] += self._stages.loss_gradients_together(self._ended)
+                self._ended = []
         elif k + 1 in stages.own:
             self._state["waiting"][k + 1].append(minibatch)
         else:
@@ -72,9 +75,3 @@ class Passes:
     def _busy(self, k: int) -> int:
         """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for its first message."""
         return k if self._stages.neighbors is None else self._stages.own.start
-
-    def _compute_loss(self, minibatch: Minibatch) -> None:
-        self._ended.append(minibatch)
-        if len(self._ended) == self._together:
-            self._state["back"][-1] += self._stages.loss_gradients_together(self._ended)
-            self._ended = []

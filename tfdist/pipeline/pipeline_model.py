@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import json
 import logging
@@ -31,11 +30,12 @@ from tfdist.pipeline.cut import cut
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_on_devices, copy_weights
 from tfdist.pipeline.layers.graph import inputs_of, layer_calls, output_names, outputs_like
-from tfdist.pipeline.layers.keras_versions import build_metrics, has_own_train_step
+from tfdist.pipeline.layers.keras_versions import build_metrics
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
-from tfdist.pipeline.stage_ranks import stage_ranks
+from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
@@ -107,11 +107,13 @@ class PipelineModel(keras.Model):
         if (replicas := strategy.num_replicas_in_sync // getattr(strategy, "size", 1)) > 1:
             message = "A process holds one pipeline, not several replicas: use tfdist.HierarchicalStrategy(pipelined=True)."
             raise UnsupportedError(message, strategy=type(strategy).__name__, local_replicas=replicas)
-        check_compatible({Feature.PIPELINE: True, Feature.CUSTOM_STEP: has_own_train_step(model) and type(model).__name__})
+        is_custom = type(model).train_step is not keras.Model.train_step or type(model).compute_loss is not keras.Model.compute_loss
+        check_compatible({Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__})
         self.schedule, self.recompute, group = schedule, recompute, group_of(strategy)
         self.has_strategy = tf.distribute.has_strategy()
         placement = stage_devices(devices, strategy.devices if getattr(strategy, "pipelined", False) else default_devices())
-        owners = stage_ranks(strategy)
+        updater = runner_of(strategy).updater
+        owners = updater if isinstance(updater, StageRanks) else None  # None if each process has whole pipelines
         if owners is not None:
             placement = placement * len(owners.pipelines[0])
         if len(placement) == 1 and group.rank == 0:
@@ -260,11 +262,11 @@ class PipelineModel(keras.Model):
         if is_last is not None:
             return [self._unpack(next(iterator)) for _ in range(count)], is_last
         if self._hidden.ahead[0] is not iterator:
-            self._hidden.ahead = iterator, _read_ahead(iterator)
+            self._hidden.ahead = iterator, itertools.pairwise(itertools.chain(iterator, [None]))  # each with the next
         found = list(itertools.islice(self._hidden.ahead[1], count))
         if not found:
             raise StopIteration
-        return [self._unpack(batch) for batch, _ in found], found[-1][1]
+        return [self._unpack(batch) for batch, _ in found], found[-1][1] is None
 
     def _unpack(self, batch: object) -> Batch:
         local, owners = self.distribute_strategy.experimental_local_results, self._hidden.owners
@@ -280,8 +282,12 @@ class PipelineModel(keras.Model):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
                 build(self.optimizer, list(self.model.trainable_variables))
-            with _without_advice():
+            level = tf.get_logger().level
+            tf.get_logger().setLevel(logging.ERROR)  # it warns that a strategy is slow outside of a `tf.function`; this runs once
+            try:
                 self.distribute_strategy.run(self._create_runner, args=(batch,))
+            finally:
+                tf.get_logger().setLevel(level)
         return self._hidden.runner
 
     def _create_runner(self, batch: Batch) -> None:
@@ -291,24 +297,3 @@ class PipelineModel(keras.Model):
             self._hidden.runner = MicrobatchRunner(stages, self.optimizer, self.microbatches, self.schedule)
         else:
             self._hidden.runner = AsyncRunner(stages, self.optimizer, self.schedule)
-
-
-def _read_ahead(iterator: Iterator[object]) -> Iterator[tuple[object, bool]]:
-    """Each batch, and whether it is the last one."""
-    batch = next(iterator, None)
-    while batch is not None:
-        following = next(iterator, None)
-        yield batch, following is None
-        batch = following
-
-
-@contextlib.contextmanager
-def _without_advice() -> Iterator[None]:
-    """Silences TensorFlow's warning that a strategy is slow outside of a `tf.function`; it runs so only once."""
-    logger = tf.get_logger()
-    level = logger.level
-    logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)

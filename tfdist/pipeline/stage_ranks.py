@@ -15,7 +15,7 @@ from tfdist.comm.backends.p2p.channels import Inbox, Outbox
 from tfdist.errors import UnsupportedError
 from tfdist.plans.pipelines import neighbours, pipelines_of
 from tfdist.step.partition import PartitionedUpdater
-from tfdist.step.runner import runner_of, StepRunner
+from tfdist.step.runner import StepRunner
 
 
 class Link(NamedTuple):
@@ -92,9 +92,3 @@ class StageRanks(PartitionedUpdater):
         if len(self.pipelines) == 1 or not tensors:
             return list(tensors)
         return self._runner.exchange_dense(tensors, within=self._peers)
-
-
-def stage_ranks(strategy: tf.distribute.Strategy) -> StageRanks | None:
-    """The ranks of a strategy as stages; None if each process has whole pipelines."""
-    found = runner_of(strategy).updater
-    return found if isinstance(found, StageRanks) else None

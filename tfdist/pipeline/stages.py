@@ -10,13 +10,14 @@ from typing import Any, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import apply_reduced
 from tfdist._compat.variables import hide_batch_size
 from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut, spec_of
 from tfdist.pipeline.layers.graph import inputs_of
-from tfdist.pipeline.layers.keras_versions import apply_as_step, loss_of, loss_scale, rescale, update_metrics
+from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, set_step_number, update_metrics
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -131,12 +132,16 @@ class Stages:
         return {**back, "tensors": earlier}, gradients
 
     def apply(self, gradients: list[tf.Tensor | None], variables: list[tf.Variable], count: tf.Tensor) -> None:
-        """Applies gradients as the optimizer's step number `count`."""
+        """Applies gradients as the optimizer's step number `count`, which several stages take in turn."""
         variables = [variable for variable, gradient in zip(variables, gradients, strict=True) if gradient is not None]
         gradients = [gradient for gradient in gradients if gradient is not None]
         if self._owners is not None:
             gradients = self._all_or_none(self._owners.all_reduce_over_pipelines(gradients))
-        apply_as_step(self._model.optimizer, gradients, variables, count, are_reduced=self._owners is not None)
+        set_step_number(self._model.optimizer, count)
+        if variables and self._owners is not None:
+            apply_reduced(self._model.optimizer, gradients, variables)
+        elif variables:
+            self._model.optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
 
     # Under a strategy ----------------------------------------------------------------------------------------------------
 

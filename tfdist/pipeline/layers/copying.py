@@ -7,8 +7,10 @@ A layer whose copy still differs is refused.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Mapping
+import types
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 
 import tensorflow as tf
@@ -16,10 +18,16 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, finalize_layers, first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
-from tfdist.pipeline.layers.attributes import attributes_of, can_be_shared, state_in
 from tfdist.pipeline.layers.graph import layer_calls
 
 Placement = Callable[[str], AbstractContextManager[object]]
+_STATE = (keras.layers.Layer, tf.Variable, *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()))
+# What all layers have and users may change, under the names of Keras 3 and Keras 2.
+_SETTINGS = {"_trainable", "_supports_masking", "_dtype_policy", "_compute_dtype_object", "activity_regularizer"}
+_SETTINGS |= {"_activity_regularizer", "autocast", "_autocast"}
+# What `compile` and `fit` leave on a nested model, and what Keras derives from the names of layers.
+_OF_MODELS = {"compiled", "optimizer", "loss", "history", "compiled_loss", "compiled_metrics", "input_names", "output_names"}
+_OF_MODELS |= {"train_function", "train_tf_function", "test_function", "predict_function", "inputs", "outputs"}
 
 
 def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
@@ -74,7 +82,7 @@ def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
                 raise _not_copied(layer, f"shares {variable_path(variable)!r} with another layer, and its copy does not")
             _match_variable(variable, other)
     for layer, copy in pairs:
-        for name, value in attributes_of(layer).items():
+        for name, value in _attributes_of(layer).items():
             _match_attribute(layer, copy, name, value, counterparts)
 
 
@@ -112,14 +120,14 @@ def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
 def _match_attribute(
     layer: keras.layers.Layer, copy: keras.layers.Layer, name: str, value: object, counterparts: Mapping[int, object]
 ) -> None:
-    found, state = vars(copy).get(name), state_in(value)
-    if not state and can_be_shared(value):
+    found, state = vars(copy).get(name), _state_in(value)
+    if not state and _can_be_shared(value):
         vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
     elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
         raise _not_copied(layer, f"has another function as {name!r} than its copy")
     elif any(id(each) in counterparts for each in state):
         expected = [id(counterparts[id(each)]) if id(each) in counterparts else None for each in state]
-        others = state_in(found)
+        others = _state_in(found)
         if len(others) != len(state) or any(wanted not in (None, id(each)) for wanted, each in zip(expected, others, strict=True)):
             raise _not_copied(layer, f"holds other layers or weights in {name!r} than its copy")
     elif isinstance(value, tf.Variable):  # Keras 3 does not count it as a weight, so nothing trains it
@@ -188,3 +196,63 @@ def _check_sharing(model: keras.Model) -> None:
             if owner is not layer:
                 message = "Layers of a pipeline cannot share weights: merge them, or call one layer twice within one stage."
                 raise UnsupportedError(message, layer=layer.name, weight=variable_path(variable), owner=owner.name)
+
+
+def _attributes_of(layer: keras.layers.Layer) -> dict[str, object]:
+    """The attributes that may affect what a layer computes, which its config may leave out or predate; no bookkeeping."""
+    found = {name: value for name, value in vars(layer).items() if name not in _bookkeeping() and not name.startswith("_self_")}
+    if hasattr(layer, "_nodes_by_depth") or isinstance(layer, keras.Sequential):  # its graph refers to objects by their ids
+        found = {name: value for name, value in found.items() if name in _SETTINGS or not name.startswith("_")}
+    if isinstance(layer, keras.Model):
+        found = {name: value for name, value in found.items() if name not in _OF_MODELS and not name.startswith("_compile")}
+    return found
+
+
+@functools.cache
+def _bookkeeping() -> frozenset[str]:
+    # The name keeps Keras from using up an automatic one.
+    return frozenset({*vars(keras.layers.Layer(name="empty")), "build"} - _SETTINGS)
+
+
+def _state_in(value: object) -> list[object]:
+    """The layers, variables and seed generators that a value is, or holds in lists, tuples and dictionaries."""
+    if isinstance(value, _STATE):
+        return [value]
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return [each for part in value for each in _state_in(part)] if isinstance(value, list | tuple) else []
+
+
+def _can_be_shared(value: object) -> bool:
+    """Whether a layer's copy may use a value too: it leads to no layer, variable or graph, not even through a closure."""
+    waiting, seen = [value], {}
+    while waiting:
+        each = waiting.pop()
+        if isinstance(each, _STATE) or tf.is_symbolic_tensor(each) or type(each).__name__ == "KerasTensor":
+            return False
+        if id(each) not in seen:
+            seen[id(each)] = each  # keeps its id from being reused
+            waiting.extend(_references(each))
+    return True
+
+
+def _references(value: object) -> Iterator[object]:
+    if isinstance(value, type | types.ModuleType | tf.Tensor | tf.saved_model.experimental.TrackableResource):
+        return
+    if isinstance(value, tf.types.experimental.PolymorphicFunction):
+        yield value.python_function
+    elif isinstance(value, types.MethodType):
+        yield value.__self__
+    elif isinstance(value, types.FunctionType):
+        yield from (value.__defaults__, value.__kwdefaults__)
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # the variable was never assigned
+                yield cell.cell_contents
+    elif isinstance(value, functools.partial):
+        yield from (value.func, value.args, value.keywords)
+    elif isinstance(value, dict):
+        yield from value.values()
+    elif isinstance(value, list | tuple | set | frozenset):
+        yield from value
+    else:
+        yield from getattr(value, "__dict__", {}).values()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import tensorflow as tf
 
@@ -30,7 +30,10 @@ def layer_calls(model: keras.Model) -> list[LayerCall]:
             "A pipeline needs a Functional model, or a Sequential one with an Input.", model=type(model).__name__
         )
     nodes = [node for depth in sorted(functional._nodes_by_depth, reverse=True) for node in functional._nodes_by_depth[depth]]
-    calls = [_call(node) for node in nodes]
+    if KERAS_3:
+        calls = [LayerCall(node.operation, list(node.input_tensors), list(node.outputs)) for node in nodes]
+    else:
+        calls = [LayerCall(node.layer, tf.nest.flatten(node.keras_inputs), tf.nest.flatten(node.outputs)) for node in nodes]
     return [call for call in calls if not isinstance(call.layer, keras.layers.InputLayer)]
 
 
@@ -63,9 +66,3 @@ def outputs_like(model: keras.Model, outputs: list[tf.Tensor]) -> object:
 def _functional(model: keras.Model) -> keras.Model:
     found = getattr(model, "_functional", None) if KERAS_3 and isinstance(model, keras.Sequential) else model
     return found if hasattr(found, "_nodes_by_depth") and getattr(found, "inputs", None) else None
-
-
-def _call(node: Any) -> LayerCall:
-    if KERAS_3:
-        return LayerCall(node.operation, list(node.input_tensors), list(node.outputs))
-    return LayerCall(node.layer, list(tf.nest.flatten(node.keras_inputs)), list(tf.nest.flatten(node.outputs)))

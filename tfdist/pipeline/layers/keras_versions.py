@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.applying import apply_reduced
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.pipeline.layers.graph import outputs_like
@@ -106,23 +105,6 @@ def set_step_number(optimizer: keras.optimizers.Optimizer, count: tf.Tensor) -> 
         iterations.assign(tf.cast(count, iterations.dtype), read_value=False)
 
 
-def apply_as_step(
-    optimizer: keras.optimizers.Optimizer,
-    gradients: list[tf.Tensor],
-    variables: list[tf.Variable],
-    count: tf.Tensor,
-    *,
-    are_reduced: bool = False,
-) -> None:
-    """Updates some variables as step number `count`, which several stages take in turn; gradients may be None."""
-    set_step_number(optimizer, count)
-    pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
-    if pairs and are_reduced:
-        apply_reduced(optimizer, *map(list, zip(*pairs, strict=True)))
-    elif pairs:
-        optimizer.apply_gradients(pairs)
-
-
 def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> None:
     """Builds the metrics, which Keras reads before the first minibatch reaches the last stage."""
     if KERAS_3:
@@ -133,11 +115,6 @@ def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> N
         model.compiled_loss.build(outputs)
     if model.compiled_metrics is not None and not model.compiled_metrics.built:
         model.compiled_metrics.build(outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1]))
-
-
-def has_own_train_step(model: keras.Model) -> bool:
-    """Whether a model's class overrides `train_step` or `compute_loss`."""
-    return type(model).train_step is not keras.Model.train_step or type(model).compute_loss is not keras.Model.compute_loss
 
 
 def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
