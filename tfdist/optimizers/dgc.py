@@ -103,8 +103,20 @@ class DGC(LocalOptimizer):
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
         check_number("dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more")
-        _check_ramp(sparsity, rampup, rampup_steps)
-        _check_clipping(clipnorm, global_clipnorm, kwargs.pop("clipvalue", None))
+        for argument, value in [("sparsity", sparsity), *((f"rampup[{i}]", value) for i, value in enumerate(rampup))]:
+            check_number(argument, value, lambda s: 0 <= s < 1, "the fraction that is not sent, a number in [0, 1)")
+        if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
+            raise InvalidArgumentError("`rampup` must increase and stay below `sparsity`.", rampup=rampup, sparsity=sparsity)
+        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer of steps, 1 or more")
+        if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
+            raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
+        if clipnorm is not None and global_clipnorm is not None:
+            raise InvalidArgumentError(
+                "Give `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
+            )
+        for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
+            if norm is not None:
+                check_number(argument, norm, lambda n: n > 0, "a number above 0")
         check_known("values", values, _WIRE)
         super().__init__(learning_rate, name, **kwargs)
         self.momentum, self.nesterov = momentum, nesterov
@@ -211,13 +223,18 @@ class DGC(LocalOptimizer):
     def _send_sparse(
         self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor, density: tf.Tensor
     ) -> None:
+        def subtract(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
+            coordinates = tf.transpose(tf.unravel_index(indices, weights.shape))
+            weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
+
         offset = tf.cast(self.iterations_now(), tf.int32)
         selected = [self._take_largest(variable, density, offset) for variable in variables]
         lengths = [unwrap(variable).shape.num_elements() for variable in variables]
         received = split(runner_of(distribution).exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
         for (indices, values), variable in zip(received, variables, strict=True):
             if self.momentum_correction:
-                self._update_sparse(distribution, variable, indices, tf.cast(rate, values.dtype) * values)
+                change = tf.cast(rate, values.dtype) * values
+                distribution.extended.update(unwrap(variable), subtract, args=(indices, change), group=False)
             else:
                 total = tf.scatter_nd(indices[:, None], values, [unwrap(variable).shape.num_elements()])
                 self._update_dense(distribution, variable, total, rate, with_momentum=True)
@@ -250,32 +267,3 @@ class DGC(LocalOptimizer):
             weights.assign_sub(tf.cast(rate, weights.dtype) * tf.cast(total, weights.dtype))
 
         distribution.extended.update(unwrap(variable), update, args=(velocity, total), group=False)
-
-    def _update_sparse(
-        self, distribution: tf.distribute.Strategy, variable: tf.Variable, indices: tf.Tensor, change: tf.Tensor
-    ) -> None:
-        def update(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
-            coordinates = tf.transpose(tf.unravel_index(indices, weights.shape))
-            weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
-
-        distribution.extended.update(unwrap(variable), update, args=(indices, change), group=False)
-
-
-def _check_ramp(sparsity: float, rampup: Sequence[float], rampup_steps: int) -> None:
-    for name, value in [("sparsity", sparsity), *((f"rampup[{i}]", value) for i, value in enumerate(rampup))]:
-        check_number(name, value, lambda s: 0 <= s < 1, "the fraction that is not sent, a number in [0, 1)")
-    if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
-        raise InvalidArgumentError("`rampup` must increase and stay below `sparsity`.", rampup=rampup, sparsity=sparsity)
-    check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer of steps, 1 or more")
-
-
-def _check_clipping(clipnorm: float | None, global_clipnorm: float | None, clipvalue: object) -> None:
-    if clipvalue is not None:
-        raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
-    if clipnorm is not None and global_clipnorm is not None:
-        raise InvalidArgumentError(
-            "Give `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
-        )
-    for name, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
-        if norm is not None:
-            check_number(name, norm, lambda n: n > 0, "a number above 0")

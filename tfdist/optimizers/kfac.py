@@ -137,7 +137,13 @@ class KFAC(Wrapper):
         call = current_call()
         if call is not None:
             check_compatible({Feature.XLA: is_jit_compiled(call.model), Feature.KFAC: True})
-            _check_losses(call.model)
+            for loss in tf.nest.flatten(getattr(call.model, "loss", None)):
+                if str(getattr(loss, "reduction", "")).lower() == "sum":
+                    raise UnsupportedError(
+                        "K-FAC needs a mean loss: omit `reduction`, and multiply the learning rate by the batch size.",
+                        loss=type(loss).__name__,
+                        reduction="sum",
+                    )
         around = self._around() if call is None else optimizers_of(call.model)
         scale = scale_around(self, around)
         divisor = 1.0 if scale is None else first_copy(scale).read_value()
@@ -166,16 +172,6 @@ class KFAC(Wrapper):
             if isinstance(config[name], dict):
                 config[name] = keras.optimizers.schedules.deserialize(config[name], custom_objects)
         return cls(inner=deserialize(config.pop("optimizer"), custom_objects), **config)
-
-
-def _check_losses(model: keras.Model) -> None:
-    for loss in tf.nest.flatten(getattr(model, "loss", None)):
-        if str(getattr(loss, "reduction", "")).lower() == "sum":
-            raise UnsupportedError(
-                "K-FAC needs a mean loss: omit `reduction`, and multiply the learning rate by the batch size.",
-                loss=type(loss).__name__,
-                reduction="sum",
-            )
 
 
 def _inner(

@@ -123,7 +123,9 @@ class LARS(Optimizer):
             return
         adapted, decay = self._rules[self.index_of(variable)]
         if adapted:
-            learning_rate = learning_rate * tf.cast(self._trust_ratio(gradient, variable, decay), variable.dtype)
+            w_norm, g_norm = _norm(variable), _norm(gradient)
+            trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)
+            learning_rate = learning_rate * tf.cast(tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0), variable.dtype)
         if decay:
             gradient = gradient + tf.cast(decay, variable.dtype) * variable
         # One pass over the data. It rounds as Keras's SGD does, which has a pass for each operation.
@@ -163,11 +165,6 @@ class LARS(Optimizer):
             variable.assign_add(velocity * momentum)
         else:
             variable.assign_add(velocity)
-
-    def _trust_ratio(self, gradient: tf.Tensor, variable: tf.Variable, decay: float) -> tf.Tensor:
-        w_norm, g_norm = _norm(variable), _norm(gradient)
-        trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)
-        return tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0)
 
 
 def _norm(x: tf.Tensor) -> tf.Tensor:
