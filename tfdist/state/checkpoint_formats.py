@@ -1,17 +1,27 @@
-"""Whether a checkpoint fits a model, and its upgrade from an earlier format."""
+"""Whether a checkpoint fits a model, and its upgrade from an earlier format.
+
+Format 2, which 0.1.0 wrote, differs from format 3 in three ways: names in the signature still have Keras's counters, only the
+optimizer that the model was compiled with is saved, and some optimizers had fewer state variables.
+"""
 
 from __future__ import annotations
 
 import logging
 import pathlib
+import re
+from collections.abc import Mapping, Sequence
+
+import numpy as np
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.optimizers.slots import added_slots
 from tfdist._compat.variables import extra_optimizers
 from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
-from tfdist.state import format_2
 from tfdist.state.checkpoint_file import Checkpoint, FORMAT, READABLE_FORMATS
-from tfdist.state.training_state import signature
+from tfdist.state.placement import saved_by
+from tfdist.state.training_state import build_optimizer, signature, training_variables, variables_of_optimizer
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +42,7 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -
             model=type(model).__name__,
         )
     is_current = about["format"] == FORMAT
-    saved, own = about["model"] if is_current else format_2.upgrade_signature(about["model"], model), signature(model)
+    saved, own = about["model"] if is_current else _upgrade_signature(about["model"], model), signature(model)
     if saved != own:
         differences = (f"{first} in the file, {second} here" for first, second in zip(saved, own, strict=False) if first != second)
         raise CheckpointError(
@@ -44,4 +54,33 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -
         return checkpoint
     if extra_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
         _log.warning("%s is of tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
-    return Checkpoint(about, format_2.upgrade_arrays(checkpoint.arrays, model))
+    return Checkpoint(about, _upgrade_arrays(checkpoint.arrays, model))
+
+
+def _upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
+    """The signature as format 3 has it; optimizers that the file knows nothing of are taken from the model."""
+    others = [type(each).__name__ for optimizer in extra_optimizers(model) for each in nested(optimizer)]
+    classes = [entry for entry in saved if " " not in entry]
+    return [*classes, *others, *(re.sub(r"_\d+", "", entry) for entry in saved if " " in entry)]
+
+
+def _upgrade_arrays(saved: Mapping[str, np.ndarray], model: keras.Model) -> dict[str, np.ndarray]:
+    """The arrays as format 3 numbers them, for a model whose signature is that of the file; builds the model's optimizer."""
+    with model.distribute_strategy.scope():
+        for each in nested(model.optimizer):
+            build_optimizer(model, each)
+    others, added = extra_optimizers(model), added_slots(model.optimizer)
+    unsaved = {id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)}
+    arrays = {name: saved[name] for name in ("random", "metrics") if name in saved}
+    # Without weights to be built with, the other optimizers are built by their first step, as they were in 0.1.0.
+    arrays |= {f"trained{number}": np.zeros(0, int) for number in range(1, len(others) + 1)}
+    position = 0
+    for index, variable in enumerate(training_variables(model)):
+        if id(variable) in added:
+            arrays[f"v{index}"] = np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
+        elif id(variable) in unsaved:
+            arrays[f"v{index}"] = np.asarray(variable.numpy())
+        else:
+            name, placement = saved_by(saved.keys(), position)
+            arrays[f"{placement.key}{index}"], position = saved[name], position + 1
+    return arrays

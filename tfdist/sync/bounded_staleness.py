@@ -1,7 +1,5 @@
 """Stale-synchronous training."""
 
-from __future__ import annotations
-
 from typing import get_args, Literal
 
 import numpy as np

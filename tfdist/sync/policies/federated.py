@@ -22,9 +22,8 @@ from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.state.store import assign
 from tfdist.sync.federated_averaging import FederatedAveraging
-from tfdist.sync.policies.averaging import WeightAveraging
+from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
 from tfdist.sync.policies.base import PolicyContext, statistics_of
-from tfdist.sync.policies.outer_optimizer import optimizer_state, OuterOptimizer, without_strategy
 
 
 class FederatedRounds(WeightAveraging):
