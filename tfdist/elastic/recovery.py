@@ -32,12 +32,11 @@ from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.selection import Planner
 from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
-from tfdist.elastic.replay import ReplayableStep
-from tfdist.elastic.retry import Operation, Retrier
+from tfdist.elastic.replay import ReplayableStep, Transaction
+from tfdist.elastic.retry import Retrier
 from tfdist.errors import RankMismatchError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
 from tfdist.state.seeds import get_seed_state, set_seed_state
-from tfdist.state.store import Snapshot, StateStore
 from tfdist.step.components import Recovery
 from tfdist.step.runner import StepRunner
 
@@ -91,9 +90,9 @@ class ElasticRecovery(Recovery):
         self._has_stepped |= trains
         pending = self._runner.sync.pending_steps if trains else None
         if pending is None:
-            return self._retrier.run(_Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
+            return self._retrier.run(Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
         if not pending:  # workers can join only while all ranks have the same weights
-            self._retrier.run(_Transaction(lambda: None, self._state, lambda: training_variables_of(model), allows_join=True))
+            self._retrier.run(Transaction(lambda: None, self._state, lambda: training_variables_of(model), allows_join=True))
         return step()
 
     def wrap_steps(self, model: keras.Model) -> None:
@@ -116,7 +115,7 @@ class ElasticRecovery(Recovery):
         self.members.exit_if_evicted()
 
     def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
-        self._retrier.run(_Transaction(operation, self._state, variables, allows_join=False))
+        self._retrier.run(Transaction(operation, self._state, variables, allows_join=False))
 
     # Joining -----------------------------------------------------------------------------------------------------------------
 
@@ -278,36 +277,6 @@ class ElasticRecovery(Recovery):
             callback.load_job_state(state)
         else:
             self._state.send(variables, self._state.values_of(variables), control, 0)
-
-
-class _Transaction(Operation[object]):
-    """An operation that changes replicated variables, such as a step, and is rolled back from a snapshot."""
-
-    def __init__(
-        self, step: Callable[[], object], state: StateStore, variables: Callable[[], list[tf.Variable]], *, allows_join: bool
-    ) -> None:
-        self._step, self._state, self._variables, self.allows_join = step, state, variables, allows_join
-        self._before: Snapshot = state.snapshot()
-        self._after: list[tf.Tensor] = []
-
-    def run(self) -> object:
-        result = self._step()
-        self._before = []  # the next step would have to copy whatever is still referenced
-        # A rank that is behind needs the values as they are now, before callbacks change them on all ranks alike.
-        self._after = self._state.values_of(self._variables())
-        return result
-
-    def undo(self) -> None:
-        self._state.restore(self._before)
-
-    def send(self, result: object, control: ControlPlane, root: int) -> None:
-        self._state.send(self._variables(), self._after, control, root)
-        super().send(result, control, root)
-
-    def receive(self, control: ControlPlane, root: int) -> object:
-        self._state.receive(self._variables(), control, root)
-        self._after = self._state.values_of(self._variables())  # the root may be lost before all ranks have received them
-        return super().receive(control, root)
 
 
 def min_ranks() -> int | None:
