@@ -101,7 +101,10 @@ def _if_one_per_sample(tensor: tf.Tensor) -> tf.Tensor:
 def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
     if tensor.dtype == tf.string:
         start = tf.strings.substr(tensor, 0, _SAMPLE_BYTES)
-        text = _without_common_folder(start)
+        names = tf.strings.regex_replace(start, _FOLDER, "")
+        with_folders = tf.strings.regex_replace(start, _ABOVE_FOLDER, r"\2")
+        folders = tf.strings.regex_replace(with_folders, "[^/]*$", "")
+        text = tf.where(tf.reduce_all(folders == tf.reshape(folders, [-1])[:1]), names, with_folders)
         length = tf.strings.length(tensor) - tf.strings.length(start) + tf.strings.length(text)
         return tf.stack([tf.strings.to_hash_bucket_fast(text, tf.int64.max), tf.cast(length, tf.int64)])
     size = tensor.shape[1:].num_elements() if tensor.shape.rank else 1
@@ -109,13 +112,6 @@ def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
         return tensor
     flat = tf.reshape(tensor, tf.stack([tf.shape(tensor)[0], tf.reduce_prod(tf.shape(tensor)[1:])]))
     return flat[:, : _SAMPLE_BYTES // tensor.dtype.size]
-
-
-def _without_common_folder(text: tf.Tensor) -> tf.Tensor:
-    names = tf.strings.regex_replace(text, _FOLDER, "")
-    with_folders = tf.strings.regex_replace(text, _ABOVE_FOLDER, r"\2")
-    folders = tf.strings.regex_replace(with_folders, "[^/]*$", "")
-    return tf.where(tf.reduce_all(folders == tf.reshape(folders, [-1])[:1]), names, with_folders)
 
 
 def _digest(tensor: tf.Tensor) -> tf.Tensor:

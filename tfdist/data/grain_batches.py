@@ -1,7 +1,5 @@
 """Partial reads of the batches of a grain dataset. Grain is optional and read by its private attributes, hence `Any`."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Reads only this rank's shards of batches that support partial reads."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import Protocol

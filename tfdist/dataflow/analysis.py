@@ -10,8 +10,6 @@ softmax(a @ transpose(b)) compares samples of different replicas: refused
 The original operations stay in the graph, and TensorFlow prunes those that nothing uses.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
@@ -142,7 +140,7 @@ class Analysis:
             self._rebuilt[id(tensor)] = tensor, value
 
     def _needed(self, tensor: tf.Tensor) -> Sequence[tf.Tensor]:
-        operation = self.sources.producer(tensor)
+        operation = self.sources.recorder.producer(tensor)
         if operation is None or label_of(tensor) is not None or operation.type == "ReadVariableOp":
             return ()
         if operation.type in ("Const", "Placeholder"):
@@ -153,12 +151,14 @@ class Analysis:
         # Scalars that steer a branch or loop are left alone: checks and masks would cost an all-reduce for nothing.
         if operation.type in _BRANCHES:
             return operation.inputs[1:]
-        return [each for each in operation.inputs if not (operation.type in _LOOPS and _is_control(each))]
+        if operation.type in _LOOPS:
+            return [each for each in operation.inputs if each.shape.rank != 0 or not (each.dtype.is_bool or each.dtype.is_integer)]
+        return list(operation.inputs)
 
     # One operation -----------------------------------------------------------------------------------------------------------
 
     def _compute(self, tensor: tf.Tensor, inputs: list[Value]) -> Value:
-        operation, labelled = self.sources.producer(tensor), label_of(tensor)
+        operation, labelled = self.sources.recorder.producer(tensor), label_of(tensor)
         if operation is None or labelled is not None or operation.type in ("Const", "Placeholder", "ReadVariableOp"):
             return self._leaf(tensor, operation, inputs, labelled)
         kind, index = operation.type, _index(tensor, operation)
@@ -239,10 +239,8 @@ class Analysis:
         """The arguments of a loop's later iterations, in which a sum may have passed from one variable to another."""
         places = [place for place, each in enumerate(body.outputs) if each.dtype.is_floating and each.shape.rank == 0]
         for _ in places:
-            before, given = (
-                given,
-                [self._within(body, given, place) if place in places else each for place, each in enumerate(given)],
-            )
+            before = given
+            given = [self._within(body, before, place) if place in places else each for place, each in enumerate(before)]
             if given == before:
                 break
         return given
@@ -298,7 +296,3 @@ def _of_shapes(operation: Operation, inputs: list[Dependence], index: int) -> De
 
 def _index(tensor: tf.Tensor, operation: Operation) -> int:
     return next(index for index, output in enumerate(operation.outputs) if output is tensor)
-
-
-def _is_control(tensor: tf.Tensor) -> bool:
-    return tensor.shape.rank == 0 and (tensor.dtype.is_bool or tensor.dtype.is_integer)

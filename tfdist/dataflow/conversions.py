@@ -1,7 +1,5 @@
 """Rescales a replica's tensors, or all-reduces them, according to how they depend on the batch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol

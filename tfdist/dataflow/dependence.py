@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Sequence
 
 OVERRIDE = 'give the strategy loss_reduction="mean" or "sum"'
 """The remedy that the errors and warnings of the analysis name."""
@@ -101,12 +100,6 @@ class Dependence:
         degree, factor = self.scale
         kind = {0: "a mean over the samples", 1: "a sum over the samples"}.get(int(degree), "a power of the batch size")
         return kind + ("" if factor == 1 else ", scaled by the number of replicas")
-
-
-def common_constants(terms: Sequence[Dependence]) -> frozenset[float] | None:
-    """The `constants` of a sum of terms."""
-    sets = [term.constants for term in terms if term.constants is not None]
-    return frozenset.intersection(*sets) if sets and len(sets) == len(terms) else None
 
 
 def unknown(reason: str) -> Dependence:

@@ -1,7 +1,5 @@
 """The operation behind a tensor, in a graph or executed eagerly, and how to run it again on other inputs."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import tensorflow as tf
 
-from tfdist.dataflow import axes, linear, sizes
+from tfdist.dataflow import axes, sizes
 from tfdist.dataflow.conversions import CannotConvertError, multiply, Value
-from tfdist.dataflow.dependence import common_constants, Dependence, Form, OVERRIDE, REDUCED, unknown
+from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, REDUCED, unknown
 from tfdist.dataflow.flow import Effect, Flow
-from tfdist.dataflow.indexing import SCATTERS
 from tfdist.dataflow.operations import Operation
 from tfdist.errors import UnsupportedStepError
 
@@ -18,7 +19,16 @@ if TYPE_CHECKING:
     from tfdist.dataflow.analysis import Analysis
 
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
+_LAYOUTS = ("Repeat", "Ragged", "bincount")  # the scopes in which TensorFlow lays out a ragged or repeated tensor
 _FORMS = {Effect.MAXIMUM: Form.MAXIMUM, Effect.MINIMUM: Form.MINIMUM}
+# The operations that pass a sum or mean on unchanged, or multiplied.
+_PRODUCTS = frozenset("BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul Mul MulNoNan".split())
+_QUOTIENTS = frozenset("Div DivNoNan RealDiv".split())
+_SUMS = frozenset("Add AddN AddV2 BiasAdd Pack Sub".split())
+_OF_FIRST = frozenset(
+    "BroadcastTo CheckNumerics CheckNumericsV2 DiagPart EnsureShape ExpandDims GatherNd GatherV2 Identity MatrixDiagPartV3 Mean Neg"
+    " Pad Reshape Slice Snapshot SplitV Squeeze StopGradient StridedSlice Sum Tile Transpose Unpack UnsortedSegmentSum".split()
+)
 
 
 class Propagation:
@@ -58,7 +68,7 @@ class Propagation:
             return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
         prepared = []
         for place, (original, value) in enumerate(zip(operation.inputs, inputs, strict=True)):
-            is_term = is_numeric or place in linear.terms_of(operation)
+            is_term = is_numeric or place in _terms_of(operation)
             if (
                 original.dtype.is_integer
                 and not is_term
@@ -99,15 +109,15 @@ class Propagation:
 
     def _linearize(self, operation: Operation, inputs: list[Value]) -> tuple[list[Value], Dependence]:
         """Makes the inputs exact that the operation is not linear in; also returns the degree and factor of its result."""
-        if operation.type in linear.PRODUCTS | linear.QUOTIENTS:
+        if operation.type in _PRODUCTS | _QUOTIENTS:
             partial = [place for place, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL]
-            is_quotient = operation.type in linear.QUOTIENTS
+            is_quotient = operation.type in _QUOTIENTS
             # The largest stays local, so that the least is sent.
             kept = 0 if is_quotient else max(partial, key=lambda place: inputs[place].tensor.shape.num_elements() or 0, default=0)
             inputs = [self._argument(each) if place in partial and place != kept else each for place, each in enumerate(inputs)]
-            product = linear.product(operation, [each.dependence for each in inputs])
+            product = _product(operation, [each.dependence for each in inputs])
             return inputs, product.but(degree=0) if _has_doubt(inputs) else product
-        places = linear.terms_of(operation)
+        places = _terms_of(operation)
         inputs = [each if place in places else self._argument(each) for place, each in enumerate(inputs)]
         terms = [place for place in places if not inputs[place].dependence.is_zero]
         if len({inputs[place].dependence.scale for place in terms}) > 1:
@@ -128,7 +138,9 @@ class Propagation:
             return inputs, Dependence(is_zero=bool(places))
         variable = [each for each in found if not each.is_constant] or found
         degree, factor = found[0].scale if len(found) > 1 else (found[0].degree, found[0].factor)
-        return inputs, Dependence(degree=degree, factor=factor, constants=common_constants(variable), summed=variable[0].summed)
+        sets = [each.constants for each in variable if each.constants is not None]
+        constants = frozenset.intersection(*sets) if len(sets) == len(variable) else None  # those that all terms have
+        return inputs, Dependence(degree=degree, factor=factor, constants=constants, summed=variable[0].summed)
 
     def _argument(self, value: Value) -> Value:
         """The argument of a function that is not linear. The number of replicas, as in `sqrt(replicas)`, is meant as it is."""
@@ -142,10 +154,10 @@ class Propagation:
         given, result = [each.dependence for each in inputs], value.dependence
         flow = axes.follow(operation, given, index)
         batched = [each for each in given if each.form is Form.SAMPLES]
-        self._analysis.has_guessed |= bool(batched) and not axes.has_rule(operation)
+        self._analysis.has_guessed |= bool(batched) and operation.type not in axes.RULES
         is_certain = flow.is_certain and all(each.is_certain for each in batched)
         is_regular = all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
-        if flow.effect is Effect.SUMMED and operation.type in SCATTERS and self._analysis.sources.has_read_sizes():
+        if flow.effect is Effect.SUMMED and operation.type in axes.SCATTERS and self._analysis.sources.has_read_sizes():
             flow = Flow(Effect.UNKNOWN)  # the number of bins may be the local batch size
         if flow.effect is Effect.COMPARED:
             self._refuse_comparison(operation, is_certain=is_certain and is_regular)
@@ -158,7 +170,7 @@ class Propagation:
         if flow.effect is Effect.UNKNOWN:
             return Value(value.tensor, unknown(f"it is not known what {operation.type} makes of the samples of a batch"))
         if flow.effect in _FORMS:
-            is_bookkeeping = not value.tensor.dtype.is_floating and self._analysis.sources.is_bookkeeping(operation)
+            is_bookkeeping = not value.tensor.dtype.is_floating and any(scope in operation.name for scope in _LAYOUTS)
             return Value(value.tensor, Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]))
         result = result.but(form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements())
         if flow.effect is Effect.SUMMED:
@@ -186,6 +198,38 @@ class Propagation:
             name=operation.name,
             input_shapes=[tuple(each.shape) for each in operation.inputs],
         )
+
+
+def _terms_of(operation: Operation) -> range:
+    """The inputs that an operation is jointly linear in; empty for products, quotients and all else."""
+    kind, count = operation.type, len(operation.inputs)
+    if kind in _SUMS or kind == "ConcatV2":
+        return range(count - (kind == "ConcatV2"))
+    if kind in ("Select", "SelectV2", "Split"):
+        return range(1, count)
+    if kind == "Cast":
+        given, made = operation.inputs[0].dtype, operation.outputs[0].dtype
+        return range(made.is_floating or (given.is_integer and made.is_integer))
+    return range(kind in _OF_FIRST)
+
+
+def _product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
+    """Degree, factor and constants of a product or quotient, in which at most one input is a sum or mean."""
+    powers = (1, -1) if operation.type in _QUOTIENTS else (1,) * len(inputs)
+    constants: set[float] | None = None
+    for tensor, each, power in zip(operation.inputs, inputs, powers, strict=True):
+        found = each.constants
+        if each.is_constant and tensor.shape.rank == 0:
+            value = tf.get_static_value(tensor)
+            found = frozenset({math.nan if value is None else abs(value).item()})
+        if found is not None:
+            constants = (constants or set()) | {number**power if number else math.nan for number in found}
+    return Dependence(
+        degree=sum(each.degree * power for each, power in zip(inputs, powers, strict=True)),
+        factor=math.prod(each.factor**power for each, power in zip(inputs, powers, strict=True)),
+        constants=frozenset(constants) if constants else None,
+        summed=next((each.summed for each in inputs if each.summed is not None), None),
+    )
 
 
 def _keeps_maximum(operation: Operation, inputs: list[Value]) -> bool:

@@ -1,7 +1,5 @@
 """`num_replicas_in_sync` as a number that can be recognized when it enters a tensor."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

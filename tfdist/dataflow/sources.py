@@ -1,7 +1,5 @@
 """Where the analysis of a step begins: constants, captured tensors, the arguments of functions, and variables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 
@@ -31,9 +29,6 @@ class Sources:
         self.reads_metrics = True
         self._written: dict[int, Dependence] = {}
         self._captures: dict[tf.Graph, dict[int, tf.Tensor]] = {}
-
-    def producer(self, tensor: tf.Tensor) -> Operation | None:
-        return self.recorder.producer(tensor)
 
     def captured(self, tensor: tf.Tensor) -> tf.Tensor | None:
         """The outer tensor that a placeholder or constant of a function's graph stands for, if any."""
@@ -91,11 +86,6 @@ class Sources:
     def is_gradient(operation: Operation) -> bool:
         """Whether an operation is part of a backward pass."""
         return bool(_BACKWARD.search(operation.name))
-
-    @staticmethod
-    def is_bookkeeping(operation: Operation) -> bool:
-        """Whether TensorFlow made an operation to lay out a ragged or repeated tensor."""
-        return any(scope in operation.name for scope in ("Repeat", "Ragged", "bincount"))
 
 
 def declare_metric_state(handle: tf.Tensor) -> None:

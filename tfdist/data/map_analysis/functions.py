@@ -6,8 +6,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist.data.batches import with_unknown_batch_size
-from tfdist.data.map_analysis.rules import Kind
-from tfdist.data.map_analysis.table import RULES
+from tfdist.data.map_analysis.rules import Kind, RULES
 
 # Ops that TensorFlow marks as stateful, but that only read or report, or call functions, which are analyzed too.
 ONLY_READ = frozenset(
@@ -67,11 +66,10 @@ def why_not_per_sample(graph: tf.Graph) -> str:
     if any(tensor.shape.rank and tensor.shape[0] is not None for tensor in given):
         return "was traced for a fixed number of rows"
     kinds: list[Found] = [Kind.CONSTANT if tensor.shape.rank == 0 else Kind.SAMPLES for tensor in given]
-    return why_not_pure(graph) or _why_not_samples(_results(graph, kinds + [Kind.CONSTANT] * len(captures)))
-
-
-def _why_not_samples(results: list[Found]) -> str:
-    for found in results:
+    why = why_not_pure(graph)
+    if why:
+        return why
+    for found in _results(graph, kinds + [Kind.CONSTANT] * len(captures)):
         if found is not Kind.SAMPLES:
             return found if isinstance(found, str) else "returns a value that has no row for each row it is given"
     return ""
