@@ -18,6 +18,7 @@ from tests.harness import launch_environ
 ROOT = pathlib.Path(__file__).parent.parent
 # What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.
 OF_OTHER_EXTRAS = ("cryptography", "grain", "horovod", "matplotlib", "mpi4py", "prometheus_client", "psutil", "pysyncobj")
+UNUSED = ("scipy.signal", "sklearn")  # Keras imports them where they are installed, which is slow
 NOT_SOURCE = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.egg-info", "_build")
 PROGRAM = """
 import pathlib, keras, numpy as np, tfdist
@@ -86,5 +87,5 @@ def install(wheel, home):
     venv.create(home, symlinks=True)
     subprocess.run([sys.executable, "-m", "pip", "--python", home, "install", "--quiet", "--no-deps", wheel], check=True)
     site = pathlib.Path(sysconfig.get_path("purelib", vars={"base": home}))
-    hidden = f"import sys; sys.modules.update(dict.fromkeys({OF_OTHER_EXTRAS}))"
+    hidden = f"import sys; sys.modules.update(dict.fromkeys({OF_OTHER_EXTRAS + UNUSED}))"
     (site / "borrowed.pth").write_text(f"{sysconfig.get_path('purelib')}\n{hidden}\n")

@@ -11,10 +11,12 @@ import sys
 import numpy as np
 import pytest
 
+from tests.forked import forked
 from tests.harness import launch_environ, ROOT, skip_unless_installed
 from tests.netlab import Lab, why_not
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+WHY_NOT = why_not()
+pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
 
 
 def test_hosts_have_names_addresses_and_links_of_the_chosen_rate():
@@ -72,14 +74,18 @@ def test_a_command_that_fails_or_hangs_is_an_error():
 def test_a_sum_between_hosts_crosses_the_wire_once(launcher, tmp_path):
     """With two ranks a host, no more leaves a host than one rank alone would have sent."""
     skip_unless_installed(launcher)
+    script, horovodrun = tmp_path / "work.py", tmp_path / "launch.py"
+    script.write_text(forked("from tests.test_netlab import work; work()"))
+    horovodrun.write_text(forked("from horovod.runner.launch import run_commandline; run_commandline()"))
     # On a wire that is slower than memory: on one that is not, "auto" may measure that a plan which sends more is faster.
     with Lab(hosts=2, rate_mbit=1000) as lab:
-        start = ["mpirun", *lab.mpirun_options(2)] if launcher == "mpi" else ["horovodrun", *lab.horovodrun_options(2)]
+        by_horovod = [sys.executable, str(horovodrun), *lab.horovodrun_options(2)]
+        start = ["mpirun", *lab.mpirun_options(2)] if launcher == "mpi" else by_horovod
         environ = {
             **launch_environ(tmp_path),
             "PATH": f"{lab.environ()['PATH'].split(os.pathsep)[0]}{os.pathsep}{launch_environ(tmp_path)['PATH']}",
         }
-        output = lab.run([*start, sys.executable, __file__], 180, environ)
+        output = lab.run([*start, sys.executable, str(script)], 180, environ)
     result = json.loads(output[output.index("RESULT ") + 7 :].splitlines()[0])
     assert result["topology"] == "2 hosts x 2 processes x 1 device"
     assert result["sum"] == [10.0, 20.0]
@@ -119,8 +125,3 @@ def work():
 
 def _sent_bytes():
     return int(pathlib.Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
-
-
-if __name__ == "__main__":
-    sys.path.insert(0, str(ROOT))
-    work()

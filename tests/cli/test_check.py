@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.cli.test_findings import answer, facts
+from tests.forked import forked
 from tests.harness import launch_environ, skip_unless_installed
 from tfdist.cli import check as check_module
 from tfdist.cli.app import app
@@ -28,9 +29,11 @@ def clean_environ(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(("launcher", "backend"), [("mpirun", "mpi"), ("horovodrun", "horovod")])
-def test_each_backend_is_tried(launcher, backend, clean_environ):
+def test_each_backend_is_tried(launcher, backend, clean_environ, tmp_path):
     skip_unless_installed(backend)
-    trial = try_launcher(launcher, Job(2, (), ("-m", "tfdist.cli.probe")), 120)
+    script = tmp_path / "probe.py"
+    script.write_text(forked("from tfdist.cli.probe import main; main()"))
+    trial = try_launcher(launcher, Job(2, (), (str(script),)), 120)
     assert not trial.error
     assert (trial.found["engine"], trial.found["ranks"], trial.found["sum_is_right"]) == (backend, 2, True)
     assert trial.found["bytes_per_s"] == pytest.approx(trial.found["sum_bytes"] / trial.found["sum_s"])
@@ -82,7 +85,7 @@ def test_a_host_whose_name_has_no_address(tmp_path):
     skip_unless_installed("horovod")
     if os.geteuid() != 0 or shutil.which("unshare") is None:
         pytest.skip("a private host name needs root and unshare")
-    program = "from tfdist.comm.backends.horovod.backend import connect; connect(None)"
+    program = forked("from tfdist.comm.backends.horovod.backend import connect; connect(None)")
     argv = ["unshare", "--uts", "sh", "-c", 'hostname no-such-name; exec "$@"', "sh", sys.executable, "-c", program]
     environ = launch_environ(tmp_path) | {"HOROVOD_CONTROLLER": "gloo"}
     result = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=100, check=False)

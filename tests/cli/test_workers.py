@@ -14,6 +14,7 @@ import keras
 import psutil
 import pytest
 
+from tests.forked import forked
 from tests.harness import launch_environ, ROOT
 from tfdist.cli.start import Job
 from tfdist.cli.workers import _rank_hosts, peer_names, rank_command
@@ -188,8 +189,7 @@ def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
 @pytest.mark.parametrize(("error", "before"), [("OSError", ()), ("SystemExit", (sys.executable, "-m", "tfdist.cli.rank"))])
 def test_a_model_that_was_not_saved_is_no_success(error, before, tmp_path):
     """An elastic job survives a lost rank, but after training only the chief saves. It may evaluate alone first."""
-    (tmp_path / "train.py").write_text(
-        f"""
+    script = f"""
 import keras, numpy as np, tfdist
 strategy = tfdist.distribute()
 model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
@@ -199,7 +199,7 @@ if strategy.is_chief:
     model.evaluate(np.ones((8, 4)), np.ones(8), verbose=0)
     raise {error}("No space left on device")
 """
-    )
+    (tmp_path / "train.py").write_text(forked(script))
     command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", *before, sys.executable, "train.py"]
     done = subprocess.run(
         command, cwd=tmp_path, env=launch_environ(tmp_path), capture_output=True, text=True, timeout=120, check=False

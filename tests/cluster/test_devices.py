@@ -9,6 +9,7 @@ import pytest
 import tensorflow as tf
 
 from tests.errors import refused
+from tests.forked import forked
 from tfdist.cluster.devices import default_devices, find_devices, known_devices, share_gpus, short_name
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
@@ -94,5 +95,5 @@ def test_gpus_are_shared_before_tensorflow_is_initialized(backend):
         own_devices.share_gpus = lambda *place: print(place, context.context()._context_handle is None)
         print(tfdist.HierarchicalStrategy(communicator={backend!r}).devices)
     """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300, check=False)
+    done = subprocess.run([sys.executable, "-c", forked(script)], capture_output=True, text=True, timeout=300, check=False)
     assert done.stdout.splitlines() == ["(0, 1) True", "['CPU:0']"], done.stderr

@@ -5,6 +5,7 @@ import subprocess
 import keras
 import pytest
 
+from tests.forked import forked
 from tests.harness import launch_environ
 
 if keras.__version__ < "3":
@@ -18,12 +19,14 @@ strategy = tfdist.distribute()
 class Slow(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         sizes.append(strategy.size)
+        if strategy.is_chief and epoch >= 6 and asked.exists():  # not within the epoch: a forked worker might join it at once
+            asked.replace("hosts")
         time.sleep(0 if strategy.size == 2 else 0.5)
-sizes = []
+sizes, asked = [], pathlib.Path("asked")
 model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
 model.compile("sgd", "mse")
 data = tfdist.data.rampable(tf.data.Dataset.from_tensor_slices((np.ones((32, 4)), np.ones(32))), 8)
-ramp = BatchSizeRamp({6: 2}, ask_for=lambda ranks: pathlib.Path("hosts").write_text(f"localhost:{ranks}"))
+ramp = BatchSizeRamp({6: 2}, ask_for=lambda ranks: asked.write_text(f"localhost:{ranks}"))
 history = model.fit(data, epochs=80, shuffle=False, verbose=0, callbacks=[ramp, Slow()]).history
 if strategy.is_chief:
     print("epochs alone:", sizes.count(1), "ranks:", sizes[-1], "batch:", history["batch_size"][-1])
@@ -31,7 +34,7 @@ if strategy.is_chief:
 
 
 def test_ranks_come_when_the_batch_asks_for_them(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(forked(SCRIPT))
     (tmp_path / "hosts").write_text("localhost:1")
     (tmp_path / "hosts.sh").write_text("#!/bin/sh\ncat hosts\n")
     (tmp_path / "hosts.sh").chmod(0o755)

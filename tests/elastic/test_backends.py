@@ -11,6 +11,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.elastic.test_fit import Death, Slow, train_long
+from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
 from tests.references import once
 from tfdist.comm.backends.communicator import create_communicator
@@ -47,7 +48,7 @@ MPI_SCRIPT = """
 import numpy as np, tfdist
 from tests.elastic.test_fit import Death, train_long
 strategy = tfdist.distribute(elastic=True)
-found = train_long([Death({0: 30, 2: 60}.get(strategy.rank, 999), "callback")], epochs=20)
+found = train_long([Death({0: 15, 2: 30}.get(strategy.rank, 999), "callback")], epochs=10)
 assert strategy.size == 2
 strategy.is_chief and np.savez("found.npz", *found)
 """
@@ -55,10 +56,10 @@ strategy.is_chief and np.savez("found.npz", *found)
 
 def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
-    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "4", sys.executable, "-c", MPI_SCRIPT]
+    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "4", sys.executable, "-c", forked(MPI_SCRIPT)]
     done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr[-3000:]
     with np.load(tmp_path / "found.npz") as file:
         found = [file[name] for name in file.files]
-    for mine, theirs in zip(found, once("short elastic fit", lambda: train_long(epochs=20)), strict=True):
+    for mine, theirs in zip(found, once("short elastic fit", lambda: train_long(epochs=10)), strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)

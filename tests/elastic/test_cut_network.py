@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from tests.forked import forked
 from tests.harness import ROOT
 from tests.netlab import Lab, why_not
 
@@ -39,7 +40,7 @@ def test_only_the_majority_of_a_partitioned_network_continues():
         places = ",".join(f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts))
         ranks = [
             subprocess.Popen(
-                lab.command([sys.executable, "-c", RANK, str(rank), places], host),
+                lab.command([sys.executable, "-c", forked(RANK), str(rank), places], host),
                 cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             )
             for rank, host in enumerate(hosts)

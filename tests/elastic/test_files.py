@@ -14,6 +14,7 @@ import pytest
 
 import tfdist
 from tests.elastic.test_fit import some_rows
+from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import TrainingReport
@@ -138,7 +139,7 @@ train_shortly([CheckpointAndResume("saved"), keras.callbacks.CSVLogger("log.csv"
 
 @pytest.mark.parametrize(("dies_at", "place"), [("6", "epoch 2 of 3, after step 2"), ("4", "epoch 2 of 3, from")])
 def test_too_few_ranks_stop_and_resume_later(dies_at, place, tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(forked(SCRIPT))
     start = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", sys.executable, "train.py"]
     first = subprocess.run(start, env=launch_environ(tmp_path) | {"dies_at": dies_at}, cwd=tmp_path, capture_output=True, text=True)
     assert first.returncode == TOO_FEW, first.stderr

@@ -2,11 +2,13 @@
 
 import signal
 import subprocess
+import sys
 import time
 
 import keras
 import pytest
 
+from tests.forked import forked
 from tests.harness import launch_environ
 from tfdist.cluster.launch import KEY
 from tfdist.comm.backends.tcp.ports import free_ports
@@ -29,9 +31,9 @@ print(strategy.size, float(model.get_weights()[0].sum()))
 """
 
 
-def start(folder, peers, index, **variables):
+def start(folder, peers, index, program=("tfdist",), **variables):
     environ = launch_environ(folder) | {"XDG_STATE_HOME": str(folder), KEY: "secret", **variables}
-    command = ["tfdist", "member", "--peers", ",".join(peers), "--address", peers[index], "train.py"]
+    command = [*program, "member", "--peers", ",".join(peers), "--address", peers[index], "train.py"]
     return subprocess.Popen(command, env=environ, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
@@ -80,7 +82,7 @@ pathlib.Path(f"{number} has saved").touch()
 
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
 def test_training_survives_the_loss_of_any_member(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(forked(SCRIPT))
     peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
     members = [start(tmp_path, peers, index) for index in range(3)]
     try:
@@ -106,7 +108,8 @@ def test_members_need_a_key(tmp_path):
 def test_a_member_reports_missing_peers_and_a_port_in_use(tmp_path):
     (tmp_path / "train.py").touch()
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]
-    first = start(tmp_path, peers, 0)
+    logs_sooner = "from tfdist.cli import main; from tfdist.cli.member import member; member._LOG_EVERY_S = 0.5; main()"
+    first = start(tmp_path, peers, 0, (sys.executable, "-c", logs_sooner))
     try:
         assert f"Reachable: {peers[0]} of {peers[0]}, {peers[1]}" in first.stderr.readline()
         second = start(tmp_path, peers, 0)
