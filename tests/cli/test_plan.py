@@ -168,17 +168,7 @@ def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(fil
 
 
 def test_settings_that_exceed_the_memory_are_listed(files):
-    argv = [
-        "plan",
-        files / "model.json",
-        "--network",
-        files / "network.json",
-        "--advise",
-        "--devices-per-host",
-        1,
-        "--step-s",
-        0.01,
-    ]
-    text = " ".join(run(*argv, "--memory-gb", 0.035).output.split())
+    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
+    text = " ".join(run(*argv, "--devices-per-host", 1, "--step-s", 0.01, "--memory-gb", 0.035).output.split())
     assert "Too large for 0.035 GB per host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in text
     assert "PowerSGD is left out" in text
