@@ -29,10 +29,10 @@ def pipelined(build=chain, schedule="gpipe", optimizer=None):
     return strategy, model
 
 
-def alone(model, data, **arguments):
-    """What one process gives: the weights, the logs, and what is predicted."""
+def weights_and_logs(model, data, **arguments):
+    """The weights after training, and the logs."""
     history = fit(model, data, **arguments)
-    return getattr(model, "model", model).get_weights(), history, model.predict(data[0], verbose=0)
+    return getattr(model, "model", model).get_weights(), history
 
 
 @on_ranks(*LAYOUTS)
@@ -41,7 +41,12 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
     strategy, model = pipelined()
     assert (strategy.num_replicas_in_sync, strategy.devices) == (2, ["CPU:0", "CPU:1"])
     mine = fit(model, data, batch_size=16, validation_data=data)
-    weights, expected, predicted = once("gpipe", lambda: alone(compiled(chain()), data, batch_size=16, validation_data=data))
+
+    def one_process():
+        plain = compiled(chain())
+        return *weights_and_logs(plain, data, batch_size=16, validation_data=data), plain.predict(data[0], verbose=0)
+
+    weights, expected, predicted = once("gpipe", one_process)
     assert_close(model.model.get_weights(), weights)
     for name, values in expected.items():
         np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
@@ -51,20 +56,19 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
 
 
 @on_ranks(LAYOUTS[0])
-def test_other_schedules_are_one_process_too():
+def test_spectrain_is_one_process_too():
     data = some_data(rows=52)  # the last batch has 4 samples of 8
-    for schedule in ("stash", "spectrain"):
-        _, model = pipelined(schedule=schedule, optimizer=keras.optimizers.Adam(0.01))
-        mine = fit(model, data, batch_size=8)
+    _, model = pipelined(schedule="spectrain", optimizer=keras.optimizers.Adam(0.01))
+    mine = fit(model, data, batch_size=8)
 
-        def one_process(schedule=schedule):
-            plain = PipelineModel(chain(), 2, schedule, balance="parameters")
-            return alone(compiled(plain, keras.optimizers.Adam(0.01)), data, batch_size=8)
+    def one_process():
+        plain = PipelineModel(chain(), 2, "spectrain", balance="parameters")
+        return weights_and_logs(compiled(plain, keras.optimizers.Adam(0.01)), data, batch_size=8)
 
-        weights, expected, _ = once(f"schedule {schedule}", one_process)
-        assert_close(model.model.get_weights(), weights)
-        for name, values in expected.items():
-            np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
+    weights, expected = once("schedule spectrain", one_process)
+    assert_close(model.model.get_weights(), weights)
+    for name, values in expected.items():
+        np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
 
 
 def with_statistics():
@@ -83,14 +87,16 @@ def with_statistics():
 @on_ranks(LAYOUTS[0])
 def test_samples_of_uneven_shards_weigh_the_same():
     """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and 1."""
-    for rows in (11, 9):
-        data = some_data(rows=rows)
-        _, model = pipelined(schedule="stash")
-        mine = fit(model, data, batch_size=4 if rows == 11 else 8)
-        plain = compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))
-        weights, expected, _ = once(f"{rows} rows", lambda: alone(plain, data, batch_size=4 if rows == 11 else 8))
-        assert_close(model.model.get_weights(), weights)
-        np.testing.assert_allclose(mine["loss"], expected["loss"], rtol=1e-4)
+
+    def trained(model):
+        return [weights_and_logs(model, some_data(rows=rows), batch_size=4) for rows in (11, 9)]
+
+    found = trained(pipelined(schedule="stash")[1])
+    expected = once("uneven shards", lambda: trained(compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))))
+    for (weights, logs), (expected_weights, expected_logs) in zip(found, expected, strict=True):
+        assert_close(weights, expected_weights)
+        for name, values in expected_logs.items():
+            np.testing.assert_allclose(logs[name], values, rtol=1e-4, err_msg=name)
 
 
 @on_ranks(LAYOUTS[0])

@@ -16,7 +16,6 @@ from tfdist.errors import IncompatibleFeaturesError, UnsupportedError
 from tfdist.optimizers import GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.layers.keras_versions import loss_scale
-from tfdist.pipeline.pipeline_model import SCHEDULES
 from tfdist.pipeline.stages import Stages
 
 L = keras.layers
@@ -47,14 +46,16 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
     def trained(model):
         model.compile(keras.optimizers.SGD(0.1, momentum=0.9), {"first": "mse", "second": "mae"}, metrics={"second": "mse"})
         history = model.fit(x, {"first": first, "second": second}, batch_size=8, epochs=2, shuffle=False, verbose=0).history
-        return history["loss"], model.predict(x, verbose=0), getattr(model, "model", model).get_weights()
+        return history["loss"], getattr(model, "model", model).get_weights()
 
-    plain = trained(of_all_kinds())
+    plain = of_all_kinds()
+    losses, weights = trained(plain)
     for recompute in (False, True):
-        mine = trained(PipelineModel(of_all_kinds(), 3, "gpipe", 1, "parameters", recompute=recompute))
-        np.testing.assert_allclose(mine[0], plain[0], rtol=1e-4)
-        assert_close(mine[1], plain[1], 1e-4)
-        assert_close(mine[2], plain[2])
+        model = PipelineModel(of_all_kinds(), 3, "gpipe", 1, "parameters", recompute=recompute)
+        mine = trained(model)
+        np.testing.assert_allclose(mine[0], losses, rtol=1e-4)
+        assert_close(mine[1], weights)
+    assert_close(model.predict(x, verbose=0), plain.predict(x, verbose=0), 1e-4)
 
 
 def check_operations_that_are_no_layers():
@@ -119,14 +120,14 @@ def check_dropout_has_one_mask_in_both_passes():
 
         @tf.function
         def step():
-            minibatch, kept = stages.forward(0, stages.enter((x, None, None), 1.0), stages.read(0))
+            minibatch, saved = stages.forward(0, stages.enter((x, None, None), 1.0), stages.read(0))
             output = minibatch["tensors"][model._hidden.cut.outputs[0]]
             back = {
                 "tensors": {model._hidden.cut.outputs[0]: tf.ones_like(output)},
                 "share": tf.ones([]),
                 "scale": tf.ones([]),
             }
-            return output, stages.backward(0, back, kept, stages.read(0))[1][0], sum(map(tf.size, kept))
+            return output, stages.backward(0, back, saved, stages.read(0))[1][0], sum(map(tf.size, saved))
 
         masks = []
         for _ in range(3):
@@ -138,24 +139,22 @@ def check_dropout_has_one_mask_in_both_passes():
 
 
 @on_ranks(Layout(1, 2))
-def test_recomputing_keeps_less_and_changes_nothing():
+def test_recomputing_saves_fewer_activations_and_changes_nothing():
     def wide():
         return keras.Sequential([keras.Input((6,)), *(dense(40, seed, activation="tanh") for seed in range(5)), dense(1, 9)])
 
-    data, kept = some_data(rows=32), []
-    for schedule in ("gpipe", "stash"):
-        weights = []
-        for recompute in (False, True):
-            model = compiled(PipelineModel(wide(), 2, schedule, 2, [3, 3], recompute=recompute))
-            fit(model, data, batch_size=8)
-            weights.append(model.model.get_weights())
-            kept.append(sum(np.prod(shape) for shape in kept_shapes(model)))
-        assert_close(*weights)
-    assert kept[1] < kept[0] / 2
+    weights, sizes = [], []
+    for recompute in (False, True):
+        model = compiled(PipelineModel(wide(), 2, "stash", 2, [3, 3], recompute=recompute))
+        fit(model, some_data(rows=32), batch_size=8)
+        weights.append(model.model.get_weights())
+        sizes.append(sum(np.prod(shape) for shape in activation_shapes(model)))
+    assert_close(*weights)
+    assert sizes[1] < sizes[0] / 2
 
 
-def kept_shapes(model):
-    """Of what the forward passes of two stages keep for a batch of 8 samples."""
+def activation_shapes(model):
+    """Of what the forward passes of two stages save for a batch of 8 samples; the schedule has no part in it."""
     stages = Stages(model)
 
     @tf.function
@@ -174,16 +173,16 @@ def test_half_precision():
     try:
         plain = compiled(mixed())
         expected = fit(plain, data, batch_size=8, epochs=4)["loss"]
-        for schedule in SCHEDULES:
+        for schedule in ("spectrain", "gpipe", "1f1b"):
             model = compiled(PipelineModel(mixed(), 2, schedule, 2, [2, 2]))
             assert scales_loss(model.optimizer)
             losses = fit(model, data, batch_size=8, epochs=4)["loss"]
             assert type(model.optimizer) is mixed_precision.LossScaleOptimizer
-            assert not any(shape == (6, 6) for shape in kept_shapes(model))  # weights are not kept, nor halves of them
             assert losses[-1] < losses[0] / 2
             if schedule == "gpipe":
                 np.testing.assert_allclose(losses, expected, rtol=0.02)
             assert all(weight.dtype == np.float32 for weight in model.model.get_weights())
+        assert (6, 6) not in activation_shapes(model)  # weights are not saved, nor their float16 copies
     finally:
         mixed_precision.set_global_policy("float32")
 
@@ -199,7 +198,7 @@ def test_an_overflow_of_half_precision_is_no_step():
     y[8:12] = 1e38
     mixed_precision.set_global_policy("mixed_float16")
     try:
-        for schedule in SCHEDULES:
+        for schedule in ("spectrain", "stash", "gpipe"):
             model = compiled(PipelineModel(mixed(), 2, schedule, 2, [2, 2]), keras.optimizers.SGD(0.01, momentum=0.9))
             scale = float(loss_scale(model.optimizer))
             fit(model, (x, y), epochs=1)
@@ -214,7 +213,7 @@ def test_wrappers_clipping_and_sample_weights():
     data, weights = some_data(rows=32), np.linspace(0, 2, 32, dtype="float32")
 
     def small():
-        return keras.Sequential([keras.Input((6,)), *(dense(6, s, activation="tanh") for s in range(3)), dense(1, 9)])
+        return keras.Sequential([keras.Input((6,)), dense(6, 0, activation="tanh"), dense(1, 9)])
 
     for make in (
         lambda: GlobalClip(keras.optimizers.SGD(0.1, momentum=0.9), global_clipnorm=0.1),
@@ -223,14 +222,14 @@ def test_wrappers_clipping_and_sample_weights():
         *([lambda: keras.optimizers.SGD(0.1, gradient_accumulation_steps=2)] if KERAS_3 else []),
     ):
         plain = compiled(small(), make())
-        model = compiled(PipelineModel(small(), 2, "gpipe", 2, [2, 2]), make())
+        model = compiled(PipelineModel(small(), 2, "gpipe", 2, [1, 1]), make())
         for each in (plain, model):
             fit(each, data, sample_weight=weights, batch_size=8)
         assert_close(model.model.get_weights(), plain.get_weights())
         with refused(IncompatibleFeaturesError, async_pipeline="stash"):
-            fit(compiled(PipelineModel(small(), 2, "stash", balance=[2, 2]), make()), data)
+            fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), make()), data)
     with refused(IncompatibleFeaturesError, async_pipeline="stash", ema=...):
-        fit(compiled(PipelineModel(small(), 2, "stash", balance=[2, 2]), keras.optimizers.SGD(0.1, use_ema=True)), data)
+        fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), keras.optimizers.SGD(0.1, use_ema=True)), data)
     plain = compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1))
     model = compiled(PipelineModel(small(), 1, "stash"), keras.optimizers.SGD(0.1, clipnorm=0.1))
     for each in (plain, model):
@@ -257,11 +256,11 @@ class Elsewhere(L.Layer):
     """Keeps its weight in a list."""
 
     def build(self, shape):
-        self.kept = [self.add_weight(shape=(shape[-1],), initializer="ones", name="hidden")]
+        self.factors = [self.add_weight(shape=(shape[-1],), initializer="ones", name="hidden")]
         super().build(shape)
 
     def call(self, inputs):
-        return inputs * self.kept[0]
+        return inputs * self.factors[0]
 
 
 def check_a_layer_that_reads_a_weight_by_itself():

@@ -27,9 +27,13 @@ def over(ranks, build=chain, schedule="gpipe", optimizer=None, microbatches=2):
     return strategy, model
 
 
-def alone(model, data, **arguments):
+def weights_and_logs(model, data, **arguments):
     history = fit(model, data, **arguments)
-    return getattr(model, "model", model).get_weights(), history, model.predict(data[0], verbose=0)
+    return getattr(model, "model", model).get_weights(), history
+
+
+def momentum_sgd(rate):
+    return keras.optimizers.SGD(rate, momentum=0.9)
 
 
 class Held(keras.callbacks.Callback):
@@ -44,33 +48,35 @@ class Held(keras.callbacks.Callback):
 @on_ranks(Layout(2, 1, "tensorflow"), ONE_PIPELINE)
 def test_weights_are_those_of_the_plain_model():
     data = some_data(rows=40)  # the last batch has 4 samples of 12
-    for build, schedule in ((chain, "gpipe"), (branching, "1f1b")):
-        expected = once(
-            f"over ranks: {build.__name__}",
-            lambda build=build: alone(compiled(build()), data, batch_size=12, validation_data=data),
-        )
+    # Evaluation and prediction do not depend on the schedule.
+    for build, schedule, validation in ((chain, "gpipe", None), (branching, "1f1b", data)):
+
+        def results(model, callbacks=(), validation=validation):
+            weights, history = weights_and_logs(model, data, batch_size=12, validation_data=validation, callbacks=list(callbacks))
+            return weights, history, [model.predict(data[0], verbose=0)] if validation else []
+
+        expected = once(f"over ranks: {build.__name__}", lambda build=build, results=results: results(compiled(build())))
         held = Held()
-        _, model = over(2, build, schedule)
-        mine = fit(model, data, batch_size=12, validation_data=data, callbacks=[held])
-        assert_close(model.model.get_weights(), expected[0])
+        weights, history, predicted = results(over(2, build, schedule)[1], [held])
+        assert_close(weights, expected[0])
         for name, values in expected[1].items():
-            np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
-        np.testing.assert_allclose(model.predict(data[0], verbose=0), expected[2], atol=1e-5)
+            np.testing.assert_allclose(history[name], values, rtol=1e-4, err_msg=name)
+        assert_close(predicted, expected[2])
         assert 0 < sum(held.held) < len(held.held)
 
 
 @on_ranks(ONE_PIPELINE)
 def test_other_schedules_are_those_of_one_process():
     data = some_data(rows=52)
-    for schedule, ranks in (("spectrain", 4), ("stash", 2)):
-        _, model = over(ranks, schedule=schedule, optimizer=keras.optimizers.Adam(0.01))
+    for schedule, ranks, optimizer in (("spectrain", 4, keras.optimizers.Adam), ("stash", 2, momentum_sgd)):
+        _, model = over(ranks, schedule=schedule, optimizer=optimizer(0.01))
         mine = fit(model, data, batch_size=8)
 
-        def one_process(schedule=schedule, ranks=ranks):
+        def one_process(schedule=schedule, ranks=ranks, optimizer=optimizer):
             plain = PipelineModel(chain(), ["CPU:0"] * ranks, schedule, balance="parameters")
-            return alone(compiled(plain, keras.optimizers.Adam(0.01)), data, batch_size=8)
+            return weights_and_logs(compiled(plain, optimizer(0.01)), data, batch_size=8)
 
-        weights, expected, _ = once(f"over ranks: {schedule}", one_process)
+        weights, expected = once(f"over ranks: {schedule}", one_process)
         assert_close(model.model.get_weights(), weights)
         for name, values in expected.items():
             np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
@@ -140,7 +146,7 @@ def test_inputs_and_labels_are_those_of_the_first_rank():
     data = some_data(rows=48)
     strategy, model = over(2, branching, "1f1b")
     fit(model, data if strategy.is_chief else [np.zeros_like(each) for each in data], batch_size=12)
-    expected = once("first rank's data", lambda: alone(compiled(branching()), data, batch_size=12))
+    expected = once("first rank's data", lambda: weights_and_logs(compiled(branching()), data, batch_size=12))
     assert_close(model.model.get_weights(), expected[0])
 
 

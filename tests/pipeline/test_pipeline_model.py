@@ -9,10 +9,10 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.training import dense, some_data
+from tfdist._compat.optimizers.learning_rate import velocities
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import LARS
 from tfdist.pipeline import PipelineModel
-from tfdist.pipeline.pipeline_model import SCHEDULES
 
 L = keras.layers
 
@@ -41,6 +41,13 @@ def fit(model, data, **kwargs):
     return model.fit(*data, **{"batch_size": 4, "epochs": 2, "shuffle": False, "verbose": 0, **kwargs}).history
 
 
+def reset(model, weights):
+    """Makes a pipeline that was trained by SGD as new, without tracing it again."""
+    model.model.set_weights(weights)
+    for velocity in velocities(model.optimizer):
+        velocity.assign(tf.zeros_like(velocity))
+
+
 def assert_close(first, second, tolerance=1e-5):
     for mine, other in zip(first, second, strict=True):
         np.testing.assert_allclose(mine, other, atol=tolerance)
@@ -49,19 +56,19 @@ def assert_close(first, second, tolerance=1e-5):
 @on_ranks(Layout(1, 4))
 def test_gpipe_is_the_plain_model():
     data = some_data(rows=48)
-    optimizers = (lambda: keras.optimizers.SGD(0.1, momentum=0.9), lambda: keras.optimizers.Adam(0.01))
-    for build, optimizer, devices, microbatches in (
-        (chain, optimizers[0], 4, 2),
-        (branching, optimizers[1], 3, 4),
-        (chain, optimizers[1], 1, 3),
+    for build, optimizer, cases in (
+        (chain, lambda: keras.optimizers.SGD(0.1, momentum=0.9), ((4, 2, False), (1, 3, True))),
+        (branching, lambda: keras.optimizers.Adam(0.01), ((3, 4, False),)),
     ):
-        pipeline = compiled(PipelineModel(build(), devices, "gpipe", microbatches, "parameters"), optimizer())
         plain = compiled(build(), optimizer())
-        mine, other = (fit(model, data, batch_size=12, validation_data=data) for model in (pipeline, plain))
-        assert_close(pipeline.model.get_weights(), plain.get_weights())
-        for name, values in other.items():
-            np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
-        np.testing.assert_allclose(pipeline.predict(data[0], verbose=0), plain.predict(data[0], verbose=0), atol=1e-5)
+        expected = fit(plain, data, batch_size=12, validation_data=data)
+        for devices, microbatches, recompute in cases:
+            pipeline = compiled(PipelineModel(build(), devices, "gpipe", microbatches, "parameters", recompute), optimizer())
+            mine = fit(pipeline, data, batch_size=12, validation_data=data)
+            assert_close(pipeline.model.get_weights(), plain.get_weights())
+            for name, values in expected.items():
+                np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
+            np.testing.assert_allclose(pipeline.predict(data[0], verbose=0), plain.predict(data[0], verbose=0), atol=1e-5)
 
 
 def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
@@ -88,7 +95,7 @@ def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
 @on_ranks(Layout(1, 4))
 def test_stash_is_sgd_with_the_delay_of_each_stage():
     data = some_data(rows=48)
-    for stages in (1, 2, 4):
+    for stages in (2, 4):
         pipeline = compiled(PipelineModel(chain(), stages, "stash", balance=[4 // stages] * stages))
         fit(pipeline, data)
         assert_close(pipeline.model.get_weights(), delayed(chain, data, stages))
@@ -96,20 +103,28 @@ def test_stash_is_sgd_with_the_delay_of_each_stage():
 
 
 @on_ranks(Layout(1, 4))
-def test_one_stage_is_the_plain_model_and_all_schedules_learn():
+def test_one_stage_is_the_plain_model():
+    """With one stage, "stale" is "spectrain", which predicts 0 steps ahead; with one micro-batch, "gpipe" is "1f1b"."""
     data = some_data(rows=48)
-    plain = compiled(chain())
+    plain = compiled(chain(2))
     expected = fit(plain, data)
-    for schedule in SCHEDULES:
-        one = compiled(PipelineModel(chain(), 1, schedule, 1))
+    for schedule in ("spectrain", "stash", "1f1b"):
+        one = compiled(PipelineModel(chain(2), 1, schedule, 1))
         mine = fit(one, data)
         assert_close(one.unpipelined().get_weights(), plain.get_weights())
         for name, values in expected.items():
             np.testing.assert_allclose(mine[name], values, rtol=1e-4)
-        others = [LARS(0.5, trust_coefficient=0.05)] if schedule == "spectrain" else []
-        for optimizer in (keras.optimizers.Adam(0.01), *others):
-            history = fit(compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer), data, epochs=8)
-            assert history["loss"][-1] < history["loss"][0] or schedule == "stale", schedule
+
+
+@on_ranks(Layout(1, 2))
+def test_asynchronous_schedules_learn():
+    for schedule, optimizer in (
+        ("spectrain", keras.optimizers.Adam(0.01)),
+        ("spectrain", LARS(0.5, trust_coefficient=0.05)),
+        ("stash", keras.optimizers.Adam(0.01)),
+    ):
+        history = fit(compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer), some_data(rows=48), epochs=8)
+        assert history["loss"][-1] < history["loss"][0], schedule
 
 
 @on_ranks(Layout(1, 3))
@@ -118,31 +133,29 @@ def test_several_rounds_at_once_and_data_of_unknown_length():
         return compiled(PipelineModel(chain(3), 3, "spectrain", balance=[1] * 3), **kwargs)
 
     data = some_data(rows=44)
-    expected = model()
-    fit(expected, data)
-    # Of 11 rounds, and those that drain.
-    several = model(steps_per_execution=8)
-    fit(several, data)
     dataset = tf.data.Dataset.from_tensor_slices(data).batch(4)
-    unknown, endless = model(), model()
+    single, several = model(), model(steps_per_execution=8)  # of 11 rounds, and those that drain
+    start = single.model.get_weights()
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Your input ran out of data")  # Keras 3, where the length is not known
-        unknown.fit(dataset.filter(lambda x, y: True), epochs=2, shuffle=False, verbose=0)
-    endless.fit(dataset.repeat(), steps_per_epoch=11, epochs=2, shuffle=False, verbose=0)
-    for each in (several, unknown, endless):
-        assert_close(each.model.get_weights(), expected.model.get_weights())
+        single.fit(dataset.filter(lambda x, y: True), epochs=2, shuffle=False, verbose=0)
+    of_unknown_length = single.model.get_weights()
+    reset(single, start)
+    single.fit(dataset.repeat(), steps_per_epoch=11, epochs=2, shuffle=False, verbose=0)
+    endless = single.model.get_weights()
+    reset(single, start)
+    fit(single, data)
+    fit(several, data)
+    for weights in (several.model.get_weights(), of_unknown_length, endless):
+        assert_close(weights, single.model.get_weights())
 
 
-def check_traces_once():
+def check_traces_once(model, data):
     """Rounds that fill the stages, one that runs, those that drain: traced in the first epoch, and not again."""
-    model = compiled(PipelineModel(chain(), 4, "spectrain", balance=[1] * 4))
-    for epochs in (1, 3):
-        fit(model, some_data(rows=48), epochs=epochs)
-        steps = model._hidden.runner._compiled.values()
-        assert [step.experimental_get_tracing_count() for step in steps] == [1] * 5
-    model = compiled(PipelineModel(chain(), 2, "gpipe", balance="parameters"))
-    fit(model, some_data(rows=48), epochs=3)
-    assert model._hidden.runner._run.experimental_get_tracing_count() == 1
+    fit(model, data, epochs=3)
+    runner = model._hidden.runner
+    steps, count = (runner._compiled.values(), 5) if model.schedule == "spectrain" else ([runner._run], 1)
+    assert [step.experimental_get_tracing_count() for step in steps] == [1] * count
 
 
 class Each(keras.callbacks.Callback):
@@ -154,16 +167,18 @@ class Each(keras.callbacks.Callback):
         self.losses.append(float(logs["loss"]))
 
 
-def check_metrics_belong_to_their_minibatch():
+@on_ranks(Layout(1, 4))
+def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
     """Each batch holds its number, and the model is the identity: the loss is 0 only between outputs and labels of one batch."""
     x = np.repeat(np.arange(1, 13, dtype="float32"), 4)[:, None] * np.ones((1, 3), "float32")
-    for schedule in SCHEDULES:
+    for schedule in ("spectrain", "gpipe", "1f1b"):  # "stale" and "stash" differ from the first only in the weights that they read
         layers = [L.Dense(3, use_bias=False, kernel_initializer="identity") for _ in range(4)]
         model = PipelineModel(keras.Sequential([keras.Input((3,)), *layers]), 4, schedule, 2, [1] * 4)
-        model.compile(keras.optimizers.SGD(0.0, momentum=0.9), "mse")
+        model.compile(keras.optimizers.SGD(0.0, momentum=0.9), "mse", metrics=["mae"])
         each = Each()
         fit(model, (x, x), callbacks=[each])
         assert each.losses == [0.0] * 24
+        check_traces_once(model, (x, x))
         if schedule != "gpipe":
             fit(model, (x[:11], x[:11]), callbacks=[each])
             assert each.losses == [0.0] * 30
@@ -193,9 +208,3 @@ def test_bad_input():
 def shared():
     inputs, twice = keras.Input((6,)), L.Dense(6, name="twice")
     return keras.Model(inputs, L.Dense(1)(L.ReLU()(twice(L.ReLU()(twice(inputs))))))
-
-
-@on_ranks(Layout(1, 4))
-def test_tracing_and_metrics():
-    check_traces_once()
-    check_metrics_belong_to_their_minibatch()

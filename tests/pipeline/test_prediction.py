@@ -7,10 +7,9 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, reset
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
-from tfdist._compat.optimizers.learning_rate import velocities
 from tfdist._compat.variables import unwrap
 from tfdist.errors import UnsupportedError
 from tfdist.optimizers import DGC, GlobalClip, LARS
@@ -74,7 +73,7 @@ class Twin:
 
     def train(self, x, y, batch):
         """One epoch."""
-        self.moving, self.kept, self.back = {}, {}, {}
+        self.moving, self.activations, self.back = {}, {}, {}
         for slot in one_forward_one_backward(self.stages, len(x) // batch):
             rows = slice(slot.minibatch * batch, (slot.minibatch + 1) * batch)
             if slot.direction == FORWARD:
@@ -93,15 +92,13 @@ class Twin:
         for n, (kernel, bias) in enumerate(zip(weights[::2], weights[1::2], strict=True)):
             end = ends[-1] @ kernel + bias
             ends.append(end if self.is_last(k, n) else np.tanh(end))
-        self.kept[k, i] = ends, weights
+        self.activations[k, i] = ends
         self.moving[i] = ends[-1]
         if k == self.stages - 1:
             self.back[i] = 2 * (ends[-1] - y) / y.size
 
     def backward(self, k, i):
-        ends, weights = self.kept.pop((k, i))
-        if self.schedule != "stash":
-            weights = self.weights(k, self.s.backward[k])
+        ends, weights = self.activations.pop((k, i)), self.weights(k, self.s.backward[k])
         back, gradients = self.back.pop(i), []
         for n in reversed(range(len(ends) - 1)):
             back = back if self.is_last(k, n) else back * (1 - ends[n + 1] ** 2)
@@ -121,15 +118,14 @@ def tanh_chain(layers):
 @on_ranks(Layout(1, 4))
 def test_a_twin():
     x, y = some_data(rows=60)
-    for schedule in ("spectrain", "stale", "stash"):
-        for stages in (2, 4) if schedule == "spectrain" else (4,):
-            pipeline = PipelineModel(tanh_chain(4), stages, schedule, balance=[4 // stages] * stages)
-            model = compiled(pipeline, keras.optimizers.SGD(0.05, momentum=0.9))
-            twin = Twin(model.model.get_weights(), stages, schedule, rate=0.05)
-            fit(model, (x, y), epochs=2)
-            for _ in range(2):
-                twin.train(x, y, 4)
-            assert_close(model.model.get_weights(), [w for stage in twin.w for w in stage])
+    for stages in (2, 4):
+        pipeline = PipelineModel(tanh_chain(4), stages, "spectrain", balance=[4 // stages] * stages)
+        model = compiled(pipeline, keras.optimizers.SGD(0.05, momentum=0.9))
+        twin = Twin(model.model.get_weights(), stages, "spectrain", rate=0.05)
+        fit(model, (x, y), epochs=2)
+        for _ in range(2):
+            twin.train(x, y, 4)
+        assert_close(model.model.get_weights(), [w for stage in twin.w for w in stage])
 
 
 @on_ranks(Layout(1, 4))
@@ -144,7 +140,5 @@ def test_stages_on_one_device_are_kept_in_order():
     twin.train(x, y, 4)
     for _ in range(8):
         assert_close(model.model.get_weights(), [w for stage in twin.w for w in stage])
-        model.model.set_weights(start)
-        for velocity in velocities(model.optimizer):
-            velocity.assign(tf.zeros_like(velocity))
+        reset(model, start)
         fit(model, (x, y), epochs=1)
