@@ -204,17 +204,18 @@ def unordered():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_unseeded_unordered_and_cached_data_is_equal_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()
+    model = counting_model(strategy)
     for make in (images, windows, unordered, lambda: samples(np.random.permutation(SAMPLES)).batch(BATCH)):
-        model = counting_model(strategy)
+        model.set_weights([ZEROS])
         model.fit(make(), epochs=4, shuffle=False, verbose=0)
         assert times_seen(model) == [4] * SAMPLES
-    check_each_rank_has_its_own_cache_file(strategy)
+    check_each_rank_has_its_own_cache_file(strategy, model)
 
 
-def check_each_rank_has_its_own_cache_file(strategy):
+def check_each_rank_has_its_own_cache_file(strategy, model):
     for number, make in enumerate((cached_samples, cached_batches)):
         file = pathlib.Path(os.environ["TMPDIR"], f"samples{number}")
-        model = counting_model(strategy)
+        model.set_weights([ZEROS])
         model.fit(make(str(file)), epochs=2, shuffle=False, verbose=0)
         assert times_seen(model) == [2] * SAMPLES
         assert list(file.parent.glob(f"{file.name}.rank{strategy.rank}.index"))

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import os
 import time
 import warnings
 
@@ -11,7 +12,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import alone
+from tests.references import alone, once
 from tests.training import assert_same_training, dense, init
 
 L = keras.layers
@@ -70,6 +71,8 @@ ONE_BY_ONE = {
     "tensors": lambda inputs: [tf.constant(part) for part in inputs] if len(inputs) > 1 else tf.constant(inputs[0]),
     "dictionary": lambda inputs: dict(zip(NAMES, inputs, strict=False)) if len(inputs) > 1 else inputs[0],
 }
+# Two inputs are given in all ways, and a single one once to each of Keras's adapters.
+WITH_ONE_INPUT = ("arrays", "dataset", "PyDataset", "generator")
 
 
 def some_data(num_inputs):
@@ -123,26 +126,33 @@ def assert_same(results, expected, kind):
         np.testing.assert_allclose(value, expected[name], rtol=1e-5, atol=1e-5, err_msg=f"{name} of {kind}")
 
 
+def of_one_process(num_inputs):
+    inputs, y, weight = some_data(num_inputs)
+    plain, x = build(num_inputs), ONE_BY_ONE["arrays"](inputs)
+    return one_by_one(plain, x, y, weight), on_batches(plain, x, y, weight)
+
+
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_each_kind_of_data_gives_what_one_process_gives():
     # Keras 3.15 says so, with any strategy, at each end of data whose length it did not know.
     warnings.filterwarnings("ignore", "Your input ran out of data")
+    references = once("kinds of data", lambda: {num_inputs: of_one_process(num_inputs) for num_inputs in (1, 2)})
     strategy = tfdist.HierarchicalStrategy()
-    for num_inputs in (1, 2):
+    for num_inputs, (expected, expected_on_batches) in references.items():
         inputs, y, weight = some_data(num_inputs)
-        plain = build(num_inputs)
-        with alone():
-            expected = one_by_one(plain, ONE_BY_ONE["arrays"](inputs), y, weight)
-            expected_on_batches = on_batches(plain, ONE_BY_ONE["arrays"](inputs), y, weight)
         with strategy.scope():
             model = build(num_inputs)
         for kind, make in ONE_BY_ONE.items():
+            if num_inputs == 1 and kind not in WITH_ONE_INPUT:
+                continue
             assert_same(one_by_one(model, make(inputs), y, weight), expected, kind)
             assert_same(on_batches(model, make(inputs), y, weight), expected_on_batches, kind)
         x = inputs if num_inputs > 1 else inputs[0]
         distributed = {"distributed dataset": (lambda parts: strategy.experimental_distribute_dataset(known_length(parts)), False)}
         # Keras 2 takes a distributed dataset with a number of steps only.
         for kind, (make, needs_steps) in (AS_ONE | (distributed if KERAS_3 else {})).items():
+            if num_inputs == 1 and kind not in WITH_ONE_INPUT:
+                continue
             results = fit_evaluate_predict(
                 model,
                 lambda make=make: {"x": make((x, y, weight))},
@@ -266,8 +276,8 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
 
     strategy = tfdist.HierarchicalStrategy()
     for name, shuffle in SHUFFLED.items():
-        with alone():
-            expected = trained(shuffle)
+        # Once for each launch: the order depends on the global seed too, which the strategy sets.
+        expected = once(("seeded shuffle", name, os.getcwd()), lambda shuffle=shuffle: trained(shuffle))
         with strategy.scope():
             np.testing.assert_allclose(trained(shuffle), expected, atol=1e-6, err_msg=name)
 

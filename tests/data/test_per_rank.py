@@ -76,8 +76,9 @@ def test_each_file_is_read_by_one_rank():
         "listed": Dataset.list_files("files/*", shuffle=False).interleave(tf.data.TFRecordDataset, num_parallel_calls=2),
     }
     of_files = sum(pathlib.Path(name).stat().st_size for name in names)
+    model = counting_model(strategy)
     for reader, records in readers.items():
-        model = counting_model(strategy)
+        model.set_weights([np.zeros((SAMPLES, 1))])
         model.fit(by(POLICY.FILE, records.map(decode).batch(BATCH)), shuffle=False, verbose=0)
         np.testing.assert_allclose(times_seen(model), 1.0, err_msg=reader)
         before = bytes_read()

@@ -10,7 +10,7 @@ import pytest
 from tests.callbacks.test_checkpoint_and_resume import crashed, run, shared_folder
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import alone
+from tests.references import once
 from tests.training import some_data
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
@@ -75,9 +75,8 @@ def assert_same(found, expected):
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_a_pydataset_is_read_in_part():
+    expected = once("a PyDataset", lambda: trained(build(), Rows, shuffle=False))
     strategy = HierarchicalStrategy()
-    with alone():
-        expected = trained(build(), Rows, shuffle=False)
     with strategy.scope():
         model = build()
     assert_same(trained(model, Rows, shuffle=False), expected)
@@ -149,9 +148,8 @@ def pairs(count=ROWS):
 @pytest.mark.skipif(not (KERAS_3 and importlib.util.find_spec("grain")), reason="needs grain, which Keras 2 does not take")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_datasets():
+    expected = once("a grain dataset", lambda: trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False))
     strategy = HierarchicalStrategy()
-    with alone():
-        expected = trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False)
     with strategy.scope():
         model = build()
     assert_same(trained(model, lambda: pairs()[0].batch(BATCH), shuffle=False), expected)

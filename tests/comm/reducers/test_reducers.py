@@ -28,23 +28,27 @@ def place_ranks(monkeypatch, per_host):
 
 def sum_over_replicas(strategy, gradients, steps=1, exactly=False):
     """What an optimizer gets: the sum over replicas of each replica's gradients, for some steps."""
-    shapes = [gradient.shape[1:] for gradient in gradients]
+    return traced_sum(strategy, [gradient.shape[1:] for gradient in gradients], exactly)(gradients, steps)
+
+
+def traced_sum(strategy, shapes, exactly=False):
+    """`sum_over_replicas` as a function of gradients and steps, which is traced once."""
     if [variable.shape for variable in getattr(strategy, "summed", [])] != shapes:
         with strategy.scope():
             strategy.summed = [tf.Variable(tf.zeros(shape)) for shape in shapes]
     variables = strategy.summed
 
-    def replica():
+    def replica(gradients):
         context = tf.distribute.get_replica_context()
         mine = [tf.gather(gradient, context.replica_id_in_sync_group) for gradient in gradients]
         return context.all_reduce("SUM", mine) if exactly else all_reduce_gradients(mine, variables)
 
-    traced = tf.function(lambda: strategy.run(replica))
-    results = []
-    for _ in range(steps):
-        sums = traced()
-        results.append([strategy.experimental_local_results(total)[-1].numpy() for total in sums])
-    return results
+    traced = tf.function(lambda gradients: strategy.run(replica, args=(gradients,)))
+
+    def run(gradients, steps=1):
+        return [[strategy.experimental_local_results(total)[-1].numpy() for total in traced(gradients)] for _ in range(steps)]
+
+    return run
 
 
 def reducer_state_of(strategy):
@@ -59,9 +63,9 @@ def random_gradients(strategy, scale=1.0):
     return [tf.constant(generator.normal(0, scale, (replicas, *shape)).astype("float32")) for shape in SHAPES]
 
 
-def check_sums(strategy, rtol):
+def check_sums(strategy, rtol, summed=None):
     gradients = random_gradients(strategy)
-    for sums in sum_over_replicas(strategy, gradients, steps=2):
+    for sums in (summed or traced_sum(strategy, SHAPES))(gradients, steps=2):
         for total, gradient in zip(sums, gradients, strict=True):
             np.testing.assert_allclose(total, gradient.numpy().sum(0), rtol=rtol, atol=rtol)
         digest = np.frombuffer(b"".join(total.tobytes() for total in sums), np.uint8).astype(np.int64).sum()
@@ -84,8 +88,9 @@ def test_compression():
         place_ranks(monkeypatch, per_host=1)
         for compression, tolerance in TOLERANCES:
             strategy = tfdist.HierarchicalStrategy(compression=compression)
-            check_sums(strategy, tolerance)
-            check_special_values(strategy)
+            summed = traced_sum(strategy, SHAPES)
+            check_sums(strategy, tolerance, summed)
+            check_special_values(strategy, summed)
             check_range(strategy)
 
 
@@ -103,12 +108,12 @@ def check_nothing_is_compressed_inside_a_host():
     check_sums(tfdist.HierarchicalStrategy(compression="int8"), 1e-5)
 
 
-def check_special_values(strategy):
+def check_special_values(strategy, summed):
     gradients = random_gradients(strategy)
     special = gradients[0].numpy()
     special[0, 0, :3] = np.nan, np.inf, -np.inf
     special[-1, 1, 0] = np.nan
-    (sums,) = sum_over_replicas(strategy, [tf.constant(special), *gradients[1:]])
+    (sums,) = summed([tf.constant(special), *gradients[1:]])
     assert np.isnan(sums[0][0, 0])
     assert np.isnan(sums[0][1, 0])
     assert sums[0][0, 1] == np.inf
@@ -116,7 +121,7 @@ def check_special_values(strategy):
     assert np.isfinite(sums[0][2:]).all()
     assert np.isfinite(sums[3]).all()
     # The residuals stay finite.
-    (after,) = sum_over_replicas(strategy, gradients)
+    (after,) = summed(gradients)
     assert all(np.isfinite(total).all() for total in after)
 
 
