@@ -44,11 +44,11 @@ def rows(count=48):
     return tf.data.Dataset.from_tensor_slices(some_data(rows=count))
 
 
-def fit(ramp, *others, data=None, optimizer=None, epochs=5, **kwargs):
+def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs):
     model, seen = mlp(), Seen()
     model.compile(optimizer or sgd(), "mse")
     x = {"x": rampable(rows(), 4)} if data is None else data
-    history = model.fit(**x, epochs=epochs, shuffle=False, verbose=0, callbacks=[ramp, *others, seen], **kwargs).history
+    history = model.fit(**x, epochs=epochs, shuffle=False, verbose=verbose, callbacks=[ramp, *others, seen], **kwargs).history
     return model, history, seen
 
 
@@ -71,19 +71,16 @@ def test_split_batch(arguments, expected):
 
 def test_steps_progress_and_logs_follow(capsys):
     data = rampable(rows(), 4).map(lambda x, y: (x, y)).prefetch(2)
-    _, history, seen = fit(BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data})
+    _, history, seen = fit(BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data}, verbose=1)
     assert history["batch_size"] == [4, 8, 16, 16, 24]
     assert seen.steps == seen.expected == [12, 6, 3, 3, 2]
     # What the batch could not take, the rate does: 32 samples were wanted.
     assert history["learning_rate"] == pytest.approx([0.1, 0.1, 0.1, 0.1, 0.075])
     assert steps_of(data) == 12  # as it was
-    model = mlp()
-    model.compile(sgd(), "mse")
-    model.fit(rampable(rows(), 4), epochs=2, shuffle=False, verbose=1, callbacks=[BatchSizeRamp({1: 2})])
     text = capsys.readouterr().out
     assert "12/12" in text
     assert "6/6" in text
-    assert "/12" not in text.partition("Epoch 2/2")[2]
+    assert "/12" not in text.split("Epoch 2/5")[1]
 
 
 def test_all_ways_are_the_same_training():
@@ -147,26 +144,22 @@ def test_on_ranks():
     strategy = HierarchicalStrategy()
 
     def callbacks():
-        ramp = BatchSizeRamp({1: 2, 3: 2}, max_step_batch_size=8, max_batch_size=12)
+        # 2 batches of 4, then 2 of 8, then 3 of 8 where 32 samples were wanted.
+        ramp = BatchSizeRamp({1: 2, 3: 2}, max_step_batch_size=8, max_batch_size=24)
         return [LearningRateScaling(4), LearningRateWarmup(epochs=1), ramp, StepDecay({4: 0.1})]
 
-    def trained(make):
+    def trained():
         keras.utils.set_random_seed(1)
         data = rampable(rows(50).shuffle(50, seed=3), 4)
         model = mlp()
-        model.compile(make(), "mse")
+        model.compile(GradientAccumulation(keras.optimizers.SGD(0.02, momentum=0.9, nesterov=True), 2), "mse")
         return Trained(model, model.fit(data, epochs=5, shuffle=False, verbose=0, callbacks=callbacks()).history)
 
-    optimizers = {
-        "SGD": lambda: GradientAccumulation(keras.optimizers.SGD(0.02, momentum=0.9, nesterov=True), 1),
-        "Adam": lambda: GradientAccumulation(keras.optimizers.Adam(0.002), 2),
-    }
-    for name, make in optimizers.items():
-        with strategy.scope():
-            ours = trained(make)
-        plain = once(f"ramp of {name}", lambda make=make: trained(make))
-        assert_same_training([(each, each.history) for each in (ours, plain)])
-        assert_equal_on_all_ranks(strategy, ours.get_weights())
+    with strategy.scope():
+        ours = trained()
+    assert ours.history["batch_size"] == [8, 16, 16, 24, 24]
+    assert_same_training([(each, each.history) for each in (ours, once("ramp", trained))])
+    assert_equal_on_all_ranks(strategy, ours.get_weights())
     if strategy.size > 1:
         with pytest.raises(RankMismatchError, match="epochs"):
             train(

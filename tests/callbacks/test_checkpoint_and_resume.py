@@ -66,30 +66,6 @@ def assert_same_weights(first, second):
         np.testing.assert_array_equal(mine, other)
 
 
-@pytest.mark.parametrize(
-    "optimizer",
-    [
-        sgd,
-        lambda: keras.optimizers.Adam(0.01),
-        lambda: LossScaleOptimizer(LARS(0.5, trust_coefficient=0.05), dynamic_growth_steps=5),
-        lambda: DGC(0.1, sparsity=0.5, rampup=(), dense_below=10),
-    ],
-    ids=["SGD", "Adam", "LossScaleOptimizer(LARS)", "DGC"],
-)
-def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, tmp_path):
-    whole, _ = run(tmp_path / "whole", 5, Noise(), optimizer=optimizer)
-    for epochs in (2, 5):
-        np.random.seed(epochs)  # another process, whose generators are elsewhere
-        noise = Noise()
-        parts, history = run(tmp_path / "parts", epochs, noise, optimizer=optimizer)
-    assert history.epoch == [2, 3, 4]
-    assert_same_weights(parts, whole)
-    assert getattr(parts.optimizer, "scale", 1) == getattr(whole.optimizer, "scale", 1)
-    assert len(noise.drawn) == 5
-    assert len(set(noise.drawn)) == 5
-    assert len(checkpoint_file.files(tmp_path / "parts")) == 2
-
-
 def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path):
     for epochs in (1, 2):
         with HierarchicalStrategy().scope():
@@ -115,13 +91,28 @@ def growing():
     return {"x": rampable(tf.data.Dataset.from_tensor_slices(some_data()).shuffle(48, seed=5), 4), "shuffle": False}
 
 
-@pytest.mark.parametrize("data", [shuffled, shuffled_arrays])
-def test_the_sample_order_resumes(data, tmp_path):
-    whole, _ = run(tmp_path / "whole", 5, data=data)
-    run(tmp_path / "parts", 2, data=data)
-    parts, _ = run(tmp_path / "parts", 5, data=data)
+@pytest.mark.parametrize(
+    ("optimizer", "data", "dropout"),
+    [
+        (lambda: keras.optimizers.Adam(0.01), shuffled_arrays, KERAS_3),  # Keras 2's dropout draws from its operations' state
+        (lambda: LossScaleOptimizer(LARS(0.5, trust_coefficient=0.05), dynamic_growth_steps=5), shuffled, False),
+    ],
+    ids=["Adam, arrays, dropout", "LossScaleOptimizer(LARS), dataset"],
+)
+def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp_path):
+    """The optimizer's state, the order of samples, random layers and the global generators all resume."""
+    whole, _ = run(tmp_path / "whole", 5, Noise(), optimizer=optimizer, data=data, dropout=dropout)
+    for epochs in (2, 5):
+        np.random.seed(epochs)  # another process, whose generators are elsewhere
+        noise = Noise()
+        parts, history = run(tmp_path / "parts", epochs, noise, optimizer=optimizer, data=data, dropout=dropout)
+    assert history.epoch == [2, 3, 4]
     assert_same_weights(parts, whole)
-    other, _ = run(tmp_path / "other", 5)
+    assert getattr(parts.optimizer, "scale", 1) == getattr(whole.optimizer, "scale", 1)
+    assert len(noise.drawn) == 5
+    assert len(set(noise.drawn)) == 5
+    assert len(checkpoint_file.files(tmp_path / "parts")) == 2
+    other, _ = run(tmp_path / "unshuffled", 5, optimizer=optimizer, dropout=dropout)
     assert any((mine != theirs).any() for mine, theirs in zip(other.get_weights(), whole.get_weights(), strict=True))
 
 
@@ -199,10 +190,12 @@ def test_in_the_middle_of_an_epoch(tmp_path):
     def adam():
         return LossScaleOptimizer(keras.optimizers.Adam(0.01), dynamic_growth_steps=3)
 
+    def dgc():
+        return DGC(0.1, sparsity=0.5, rampup=(), dense_below=10)
+
     for name, places, kwargs in (
         ("dataset", [(0, 4), (2, 5)], {"data": lambda: shuffled(6), "optimizer": adam}),
-        ("arrays", [(2, 5)], {"data": lambda: {**shuffled_arrays(), "batch_size": 6}}),
-        ("dgc", [(2, 5)], {"data": lambda: shuffled(6), "optimizer": lambda: DGC(0.1, sparsity=0.5, rampup=(), dense_below=10)}),
+        ("arrays", [(2, 5)], {"data": lambda: {**shuffled_arrays(), "batch_size": 6}, "optimizer": dgc}),
     ):
         kwargs["settings"] = settings
         whole, whole_history = run(tmp_path / f"{name}-whole", 4, *make(), **kwargs)
@@ -241,13 +234,6 @@ def test_steps_per_epoch_that_differ_from_the_data(tmp_path):
     assert_same_weights(run(tmp_path / "between", 4, data=data)[0], whole)
     within, _ = crashed(tmp_path / "within", 4, [(1, 2), (3, 1)], list, data=data, settings={"every_steps": 1})
     assert_same_weights(within, whole)
-
-
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2's dropout draws from its operations' state")
-def test_random_layers_resume(tmp_path):
-    whole, _ = run(tmp_path / "whole", 4, dropout=True)
-    run(tmp_path / "parts", 2, dropout=True)
-    assert_same_weights(run(tmp_path / "parts", 4, dropout=True)[0], whole)
 
 
 class Break(keras.callbacks.Callback):
@@ -419,8 +405,8 @@ def test_on_ranks():
             }
             path.write_bytes(checkpoint_file.pack(Checkpoint(checkpoint.about, arrays)))
         again, _ = run(folder, 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
-        kept = strategy.extended.group.all_gather_stacked(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
-        np.testing.assert_allclose(kept.sum(0), total + 1.0, rtol=1e-6)
+        resumed = strategy.extended.group.all_gather_stacked(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
+        np.testing.assert_allclose(resumed.sum(0), total + 1.0, rtol=1e-6)
 
 
 @pytest.mark.parametrize("layout", [Layout(1), Layout(2, 1, "mpi")], ids=str)

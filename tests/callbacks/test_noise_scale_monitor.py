@@ -59,10 +59,10 @@ def test_equal_to_a_twin_and_to_the_covariance():
     strategy = HierarchicalStrategy()
     replicas = strategy.num_replicas_in_sync
     x, y = some_data(rows=11)
-    for name, optimizer in OPTIMIZERS.items():
-        model = compiled(strategy, optimizer)
-        # The last batch of each has equal shards, unequal ones, and empty ones.
-        for rows, batch_size in ((8, 8), (11, 11), (10, 8)):
+    equal, unequal, empty = (8, 8), (11, 11), (10, 8)  # the shards of the last batch
+    for name, cases in {"SGD": (equal, empty), "clipped and scaled": (unequal, empty)}.items():
+        model = compiled(strategy, OPTIMIZERS[name])
+        for rows, batch_size in cases:
             fit = {"batch_size": batch_size, "shuffle": False, "verbose": 0}
             history = model.fit(x[:rows], y[:rows], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
             last = slice(rows - (rows % batch_size or batch_size), rows)

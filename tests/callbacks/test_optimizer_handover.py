@@ -52,12 +52,13 @@ def fit(optimizer, callbacks, **kwargs):
 def test_the_share_of_each_step():
     places = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     expected = [OptimizerHandover(2, 2).share(e) for e in places]
-    for optimizer in (RMSpropToSGD(0.1), GlobalClip(RMSpropToSGD(0.1), global_clipnorm=1.0)):
-        shares, history = fit(optimizer, [OptimizerHandover(2, 2), LearningRateWarmup(1), OptimizerRestart(every_epochs=2)])
-        np.testing.assert_allclose(shares, expected, rtol=1e-6)
-        np.testing.assert_allclose(history["sgd_share"], expected[3::4], rtol=1e-6)
-    resumed, _ = fit(RMSpropToSGD(0.1), [OptimizerHandover(2, 2)], initial_epoch=3)
+    wrapped = GlobalClip(RMSpropToSGD(0.1), global_clipnorm=1.0)
+    shares, history = fit(wrapped, [OptimizerHandover(2, 2), LearningRateWarmup(1), OptimizerRestart(every_epochs=2)])
+    np.testing.assert_allclose(shares, expected, rtol=1e-6)
+    np.testing.assert_allclose(history["sgd_share"], expected[3::4], rtol=1e-6)
+    resumed, history = fit(RMSpropToSGD(0.1), [OptimizerHandover(2, 2)], initial_epoch=3)
     np.testing.assert_allclose(resumed, expected[12:], rtol=1e-6)
+    np.testing.assert_allclose(history["sgd_share"], expected[15::4], rtol=1e-6)
 
 
 def test_a_restart_keeps_the_share():

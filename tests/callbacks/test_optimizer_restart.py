@@ -39,9 +39,8 @@ def build(optimizer):
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_it_continues_like_a_new_optimizer(name):
     restarted, new = (build(OPTIMIZERS[name]) for _ in range(2))
-    fit(restarted, 4, [OptimizerRestart(epochs=[2], residuals=True)])
-    fit(new)
-    new.compile(OPTIMIZERS[name](), "mse")
+    copy = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: epoch == 1 and new.set_weights(restarted.get_weights()))
+    fit(restarted, 4, [OptimizerRestart(epochs=[2], residuals=True), copy])
     fit(new)
     for mine, other in zip(restarted.get_weights(), new.get_weights(), strict=True):
         np.testing.assert_allclose(mine, other, atol=1e-6)

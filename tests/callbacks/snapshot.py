@@ -1,0 +1,20 @@
+"""One training as both the uninterrupted run and the interrupted one."""
+
+import pathlib
+import shutil
+
+import keras
+
+
+def snapshot(folder, copy, *, after_steps):
+    """A callback that copies the checkpoints that a crash after so many steps would leave; it follows `CheckpointAndResume`."""
+    steps = []
+
+    class Snapshot(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs=None):
+            steps.append(batch)
+            if len(steps) == after_steps and self.model.distribute_strategy.is_chief:
+                shutil.copytree(folder, copy)
+                assert any(pathlib.Path(copy).glob("*-step-*.tfdist"))  # a run that starts over would end with the same weights
+
+    return Snapshot()
