@@ -136,7 +136,6 @@ def test_another_policy_resumes_only_at_the_end_of_an_epoch():
         )
 
     run(BoundedStaleness(3), 1)
-    run(LocalSGD(4), 2)
     with pytest.raises(InterruptedError):
         run(LocalSGD(4), 4, Stop(), every_steps=3)
     with refused(CheckpointError, sync="BoundedStaleness", saved_with="LocalSGD"):

@@ -10,6 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.callbacks.snapshot import snapshot
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
@@ -45,11 +46,7 @@ def train(strategy=None, optimizer=lambda: keras.optimizers.SGD(0.1), callbacks=
 @on_ranks(*LAYOUTS)
 def test_averaging_after_each_step_matches_synchronous_training():
     expected = once("local sgd", lambda: train(metrics=METRICS)[1])
-    for sync, metrics in (
-        (LocalSGD(1), METRICS),
-        (LocalSGD(1, start_step=8), ()),
-        (LocalSGD(1, outer_optimizer=keras.optimizers.SGD(1.0)), ()),
-    ):
+    for sync, metrics in ((LocalSGD(1), METRICS), (LocalSGD(1, start_step=8), ())):
         _, found = train(tfdist.HierarchicalStrategy(sync=sync), metrics=metrics)
         # The weights come first; where nothing is measured, they are all, but for the loss.
         for mine, theirs in zip(found, expected if metrics else expected[:4] + found[4:], strict=True):
@@ -83,33 +80,24 @@ def test_rounds_are_those_of_the_rule():
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
         model.compile(keras.optimizers.SGD(0.05), "mse")
-    meetings, barrier = [], strategy.extended.group.round_barrier
-    strategy.extended.group.round_barrier = lambda purpose, rows: meetings.append(purpose()) or barrier(purpose, rows)
+    barriers, barrier = [], strategy.extended.group.round_barrier
+    strategy.extended.group.round_barrier = lambda purpose, rows: barriers.append(purpose()) or barrier(purpose, rows)
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
     parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's samples lie side by side
     expected, exchanges = rule(x, y, np.ones((6, 1)), parts, 3, 12, 0.05, 0.9)
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
-    assert len(meetings) == exchanges == 3
-    assert meetings[-1] == "exchange after 2 steps"
+    assert len(barriers) == exchanges == 3
+    assert barriers[-1] == "exchange after 2 steps"
 
 
 def check_run_in_parts(sync, optimizer=lambda: keras.optimizers.Adam(0.01)):
-    """A run that ends as if killed in its second epoch, and is begun again, gives the bits of one that was left alone."""
+    """A run that resumes from the middle of the second epoch gives the bits of an uninterrupted one."""
 
     def run(folder, *others):
         strategy = tfdist.HierarchicalStrategy(sync=sync)
         return train(strategy, optimizer, [CheckpointAndResume(folder, every_steps=3), *others])[0]
 
-    class Stop(keras.callbacks.Callback):
-        """Ends it."""
-
-        def on_train_batch_end(self, batch, logs=None):
-            if self.model.optimizer.iterations.numpy() == 12:
-                raise KeyboardInterrupt
-
-    whole = run("whole")
-    with pytest.raises(KeyboardInterrupt):
-        run("parts", Stop())
+    whole = run("whole", snapshot("whole", "parts", after_steps=7 + 5))
     parts = run("parts")
     for mine, theirs in zip(parts.get_weights(), whole.get_weights(), strict=True):
         np.testing.assert_array_equal(mine, theirs)

@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.callbacks.snapshot import snapshot
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows, train
 from tests.training import assert_equal_on_all_ranks
@@ -19,12 +20,13 @@ from tfdist.sync import BoundedStaleness, DiLoCo, FederatedAveraging, LocalSGD
 class Look(keras.callbacks.Callback):
     """Evaluates the model in the middle of an epoch."""
 
-    def __init__(self, when):
+    def __init__(self, when, batch=3):
         super().__init__()
+        self.batch = batch
         setattr(self, f"on_train_batch_{when}", self.look)
 
     def look(self, batch, logs=None):
-        if batch == 3:
+        if batch == self.batch:
             self.model.evaluate(*some_rows(8), verbose=0)
 
 
@@ -46,15 +48,15 @@ def check_evaluating_ends_a_round():
 
 
 def check_fragments_restart_after_an_evaluation():
-    """It ends a round as the end of an epoch does: one epoch with a look is two of its parts."""
+    """It ends a round as the end of an epoch does: one epoch with two evaluations is three of its parts."""
     x, y = some_rows()
-    for when, steps in (("begin", 3), ("end", 4)):
-        looked, _ = train(tfdist.HierarchicalStrategy(sync=DiLoCo(4, fragments=2)), callbacks=[Look(when)], epochs=1)
-        parts, _ = train(tfdist.HierarchicalStrategy(sync=DiLoCo(4, fragments=2)), epochs=0)
-        for rows in (slice(0, 8 * steps), slice(8 * steps, None)):
-            parts.fit(x[rows], y[rows], batch_size=8, shuffle=False, verbose=0)
-        for mine, theirs in zip(looked.get_weights(), parts.get_weights(), strict=True):
-            np.testing.assert_allclose(mine, theirs, atol=1e-6)
+    callbacks = [Look("begin", 3), Look("end", 4)]  # between two fragments, and in the step that sends one
+    looked, _ = train(tfdist.HierarchicalStrategy(sync=DiLoCo(4, fragments=2)), callbacks=callbacks, epochs=1)
+    parts, _ = train(tfdist.HierarchicalStrategy(sync=DiLoCo(4, fragments=2)), epochs=0)
+    for rows in (slice(0, 8 * 3), slice(8 * 3, 8 * 5), slice(8 * 5, None)):
+        parts.fit(x[rows], y[rows], batch_size=8, shuffle=False, verbose=0)
+    for mine, theirs in zip(looked.get_weights(), parts.get_weights(), strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -76,15 +78,6 @@ def test_statistics_are_those_of_all_rows():
         np.testing.assert_allclose(np.array(statistics.moving_mean), (17 * expected[0] + 16 * expected[1]) / 33, atol=1e-6)
 
 
-def check_optimizer_state_is_replicated_after_fit():
-    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3))
-    model, _ = train(strategy, lambda: keras.optimizers.Adam(0.01))
-    x, y = some_rows(8)
-    for _ in range(3):
-        model.train_on_batch(x, y)
-    assert_equal_on_all_ranks(strategy, [np.array(variable) for variable in training_variables(model)])
-
-
 def check_resuming_without_sync():
     class Kill(keras.callbacks.Callback):
         """Ends as if killed, in the middle of a round."""
@@ -104,16 +97,19 @@ def check_resuming_without_sync():
     assert_equal_on_all_ranks(model.distribute_strategy, [np.array(variable) for variable in training_variables(model)])
 
 
-def check_earlier_models_do_not_count():
+def check_earlier_models_do_not_count_and_optimizer_state_is_replicated_after_fit():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3))
     gc.disable()
-    models = [train(strategy)[0].get_weights()]
+    earlier = train(strategy, lambda: keras.optimizers.Adam(0.01))[0].get_weights()
     if strategy.rank == 0:
         gc.collect()
-    models.append(train(strategy)[0].get_weights())
+    model, _ = train(strategy, lambda: keras.optimizers.Adam(0.01))
     gc.enable()
-    for first, second in zip(*models, strict=True):
+    for first, second in zip(earlier, model.get_weights(), strict=True):
         np.testing.assert_array_equal(first, second)
+    for _ in range(3):
+        model.train_on_batch(*some_rows(8))
+    assert_equal_on_all_ranks(strategy, [np.array(variable) for variable in training_variables(model)])
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -132,13 +128,6 @@ def test_a_whole_program_exchanges_less_often():
 
 
 def check_statistics_resume_in_the_middle_of_a_round():
-    class Kill(keras.callbacks.Callback):
-        """Ends as if killed, in the middle of a round."""
-
-        def on_train_batch_end(self, batch, logs=None):
-            if batch == 5:
-                raise KeyboardInterrupt
-
     def run(sync, folder, *others):
         keras.utils.set_random_seed(0)
         strategy = tfdist.HierarchicalStrategy(sync=sync)
@@ -150,9 +139,7 @@ def check_statistics_resume_in_the_middle_of_a_round():
         return model.get_weights()
 
     for name, sync in (("rounds", LocalSGD(100)), ("fragments", DiLoCo(6, fragments=2)), ("delays", BoundedStaleness(2))):
-        whole = run(sync, f"{name} whole")
-        with pytest.raises(KeyboardInterrupt):
-            run(sync, name, Kill())
+        whole = run(sync, f"{name} whole", snapshot(f"{name} whole", name, after_steps=6))
         for mine, theirs in zip(run(sync, name), whole, strict=True):
             np.testing.assert_array_equal(mine, theirs)
 
@@ -161,8 +148,7 @@ def check_statistics_resume_in_the_middle_of_a_round():
 def test_evaluation_and_other_calls_end_a_round():
     check_evaluating_ends_a_round()
     check_fragments_restart_after_an_evaluation()
-    check_optimizer_state_is_replicated_after_fit()
-    check_earlier_models_do_not_count()
+    check_earlier_models_do_not_count_and_optimizer_state_is_replicated_after_fit()
 
 
 @on_ranks(Layout(2, 1, "mpi"))
