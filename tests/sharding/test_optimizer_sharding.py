@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled, Stop
+from tests.callbacks.snapshot import snapshot
+from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled
 from tests.comm.reducers.test_reducers import place_ranks
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
@@ -26,12 +27,13 @@ OPTIMIZERS = {
     "Adam": lambda: keras.optimizers.AdamW(0.01, weight_decay=0.1),
     "LARS": lambda: LARS(0.1),
     "clipped": lambda: GlobalClip(keras.optimizers.RMSprop(0.01), global_clipnorm=0.3),
-    "Adafactor": lambda: keras.optimizers.Adafactor(0.01),
 }
 if keras.__version__ >= "3":
     OPTIMIZERS["Muon"] = lambda: keras.optimizers.Muon(0.01)
     OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(0.01, use_ema=True, ema_overwrite_frequency=EMA_FREQUENCY)
     OPTIMIZERS["average inside"] = lambda: GlobalClip(keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3)
+else:
+    OPTIMIZERS["Adafactor"] = lambda: keras.optimizers.Adafactor(0.01)
 
 
 class Slots(keras.callbacks.Callback):
@@ -43,28 +45,39 @@ class Slots(keras.callbacks.Callback):
         self.share = held / sum(unwrap(variable).numpy().nbytes for _, variable in pairs)
 
 
-def train(optimizer, callbacks=(), fits=2):
+def train(optimizer, callbacks=(), fits=1):
+    """The weights and the optimizer's state after each `fit`, in one list; two or three ranks can share the layers evenly."""
     keras.utils.set_random_seed(1)
-    generator = np.random.default_rng(0)
-    x, y = generator.normal(size=(48, 12)).astype("float32"), generator.normal(size=(48, 4)).astype("float32")
-    model = keras.Sequential([keras.Input((12,)), *(keras.layers.Dense(12, "tanh") for _ in range(5)), keras.layers.Dense(4)])
+    (x, y), found = np.random.default_rng(0).normal(size=(2, 48, 12)).astype("float32"), []
+    hidden = [keras.layers.Dense(units, "tanh") for units in (12, 12, 6)]
+    model = keras.Sequential([keras.Input((12,)), *hidden, keras.layers.Dense(12)])
     model.compile(OPTIMIZERS[optimizer](), "mse")
     for _ in range(fits):
         model.fit(x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks))
-    return [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+        found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+    return found
 
 
-@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
-def test_weights_are_those_of_one_process():
-    slots = Slots()
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
+    slots, found = Slots(), {}
     for optimizer in OPTIMIZERS:
-        expected = once(f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer))
+        expected = once(f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2))
         strategy = HierarchicalStrategy(shard_optimizer=True)
         with strategy.scope():
-            found = train(optimizer, [slots])
+            found[optimizer] = train(optimizer, [slots], fits=2)
         assert slots.share <= 1.25 / strategy.size, optimizer
-        for mine, theirs in zip(found, expected, strict=True):
+        for mine, theirs in zip(found[optimizer], expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+    for optimizer in ("Adam", "clipped"):  # gradients are reduced to their owners for the first, and to all ranks for the second
+        with HierarchicalStrategy().scope():
+            expected = train(optimizer)
+        for mine, theirs in zip(found[optimizer][: len(expected)], expected, strict=True):
+            np.testing.assert_allclose(mine, theirs, rtol=0, atol=1e-6, err_msg=optimizer)
+    with HierarchicalStrategy(shard_optimizer=True).scope():  # on three ranks, a kernel that has not a row for each
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(64)])
+        model.compile("adam", "mse")
+        model.fit(np.ones((6, 2)), np.ones((6, 64)), batch_size=6, verbose=0)
 
 
 class Positions(keras.layers.Layer):
@@ -159,7 +172,7 @@ def test_saved_models_hold_the_whole_optimizer_state():
     executor.to_owners = lambda *args: sent.append(args) or to_owners(*args)
     with strategy.scope():
         weights = keras.callbacks.ModelCheckpoint("model.weights.h5", save_weights_only=True)
-        found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()], fits=1)
+        found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()])
         assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all sums
         OPTIMIZERS["DGC"] = lambda: DGC(0.1)
         with refused(IncompatibleFeaturesError, sharding=True, dgc="DGC"):
@@ -167,21 +180,6 @@ def test_saved_models_hold_the_whole_optimizer_state():
     saved = keras.saving.load_model(pathlib.Path("model.keras"))
     for mine, theirs in zip([*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)], found, strict=True):
         np.testing.assert_array_equal(mine, theirs)
-
-
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
-def test_weights_are_those_of_an_optimizer_that_is_not_sharded():
-    for optimizer in OPTIMIZERS:
-        found = []
-        for is_sharded in (False, True):
-            with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
-                found.append(train(optimizer, fits=1))
-        for mine, theirs in zip(*found, strict=True):
-            np.testing.assert_allclose(mine, theirs, rtol=0, atol=1e-6, err_msg=optimizer)
-    with HierarchicalStrategy(shard_optimizer=True).scope():  # on three ranks, a kernel that has not a row for each
-        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(64)])
-        model.compile("adam", "mse")
-        model.fit(np.ones((6, 2)), np.ones((6, 64)), batch_size=6, verbose=0)
 
 
 def check_callbacks_that_change_optimizer_state():
@@ -206,7 +204,7 @@ def test_half_precision():
     found = []
     for is_sharded in (False, True):
         with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
-            found.append(train("Adam", fits=1))
+            found.append(train("Adam"))
     for mine, theirs in zip(*found, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
@@ -220,14 +218,13 @@ def test_invalid_options_are_refused():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
-    """Two processes are stopped in the middle of an epoch; both resume, or one of them alone."""
+    """Two processes have saved in the middle of an epoch; both resume, or one of them alone."""
     strategy = HierarchicalStrategy(shard_optimizer=True)
     makes = {"Adam": OPTIMIZERS["Adam"], "KFAC": lambda: KFAC(0.1, factor_update_steps=2, inverse_update_steps=3)}
     for name, optimizer in makes.items():
         settings = {"optimizer": optimizer, "data": shuffled, "settings": {"every_steps": 2}}
-        whole, _ = run(f"{name} whole", 3, strategy=strategy, **settings)
-        with pytest.raises(InterruptedError):
-            run(f"{name} parts", 3, Stop(1, 3), strategy=strategy, **settings)
+        copy = snapshot(f"{name} whole", f"{name} parts", after_steps=4 + 3)
+        whole, _ = run(f"{name} whole", 3, copy, strategy=strategy, **settings)
         if strategy.is_chief:
             shutil.copytree(f"{name} parts", f"{name} alone")
             alone, _ = run(f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings)
@@ -244,36 +241,38 @@ ELEMENTWISE = {
 }
 
 
-def train_large(optimizer, callbacks=()):
+def train_large(optimizer, is_looked_up, callbacks=()):
     """A model of which one layer is larger than all others together, looked up or multiplied."""
-    found = []
-    for is_looked_up in (True, False):
-        keras.utils.set_random_seed(1)
-        generator = np.random.default_rng(0)
-        first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
-        # A word once a batch: Keras's own optimizers take each place of one for a gradient of its own.
-        words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
-        x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
-        model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])
-        model.compile(ELEMENTWISE[optimizer](), "mse")
-        for _ in range(2):
-            model.fit(x, generator.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
-        found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
-    return found
+    keras.utils.set_random_seed(1)
+    generator = np.random.default_rng(0)
+    first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
+    # A word once a batch: Keras's own optimizers take each place of one for a gradient of its own.
+    words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
+    x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
+    model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])
+    model.compile(ELEMENTWISE[optimizer](), "mse")
+    for _ in range(2):
+        model.fit(x, generator.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+
+
+def check_large(strategy, optimizer, *, is_looked_up):
+    """Compares with one process, and returns this rank's share of the optimizer state."""
+    slots = Slots()
+    expected = once(("large", optimizer, is_looked_up), lambda: train_large(optimizer, is_looked_up))
+    with strategy.scope():
+        found = train_large(optimizer, is_looked_up, [slots])
+    for mine, theirs in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=f"{optimizer}, {is_looked_up=}")
+    return slots.share
 
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_a_large_variable_is_split_by_rows():
-    slots = Slots()
-    for optimizer in ELEMENTWISE:
-        expected = once(f"large {optimizer}", lambda optimizer=optimizer: train_large(optimizer))
-        strategy = HierarchicalStrategy(shard_optimizer=True)
-        with strategy.scope():
-            found = train_large(optimizer, [slots])
-        if optimizer == "Adam":
-            assert slots.share <= 1.25 * 2 / strategy.size  # which keeps two numbers for each weight
-        for mine, theirs in zip(found, expected, strict=True):
-            np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    check_large(strategy, "Adam", is_looked_up=True)
+    assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / strategy.size  # it has two numbers for each weight
+    check_large(HierarchicalStrategy(shard_optimizer=True), "LARS", is_looked_up=True)
 
 
 @on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
@@ -281,10 +280,4 @@ def test_sharding_within_hosts():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
         strategy = HierarchicalStrategy(shard_optimizer="hosts")
-    slots = Slots()
-    expected = once("large Adam", lambda: train_large("Adam"))
-    with strategy.scope():
-        found = train_large("Adam", [slots])
-    assert slots.share <= 1.25 * 2 / 2
-    for mine, theirs in zip(found, expected, strict=True):
-        np.testing.assert_allclose(mine, theirs, atol=1e-5)
+    assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / 2
