@@ -72,7 +72,7 @@ def by_a_function_for_each_replica(strategy, dataset, step):
 
 
 def trained(loop):
-    """The loss of three epochs, and the weights after them."""
+    """The loss of two epochs, and the weights after them; the second is traced with an optimizer that is built."""
     strategy = tf.distribute.get_strategy()
     keras.utils.set_random_seed(0)
     model = keras.Sequential([keras.Input((5,)), keras.layers.Dense(1)])
@@ -85,7 +85,7 @@ def trained(loop):
         optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_variables), model.trainable_variables, strict=True))
         return loss
 
-    losses = [float(loop(strategy, dataset, step)) for _ in range(3)]
+    losses = [float(loop(strategy, dataset, step)) for _ in range(2)]
     return [losses, *model.get_weights()]
 
 

@@ -46,14 +46,14 @@ class VariationalAutoencoder(keras.Model):
 
 
 class Adversaries(keras.Model):
-    """Two models with an optimizer each, trained in turns."""
+    """Two models with an optimizer each, trained in turns; only the critic waits for a second batch."""
 
     def __init__(self):
         super().__init__()
         self.critic = keras.Sequential([keras.Input((6,)), Dense(4, "relu"), Dense(1)])
         self.forger = keras.Sequential([keras.Input((3,)), Dense(6, "sigmoid")])
         self.losses_seen = [keras.metrics.Mean(name="critic"), keras.metrics.Mean(name="forger")]
-        self.optimizers = [keras.optimizers.SGD(0.1), keras.optimizers.Adam(0.01)]
+        self.optimizers = [GradientAccumulation(keras.optimizers.SGD(0.1), 2), keras.optimizers.Adam(0.01)]
 
     @property
     def metrics(self):
@@ -79,14 +79,6 @@ class Adversaries(keras.Model):
         apply_gradients(self.optimizers[1], tape, loss, self.forger.trainable_weights)
         self.losses_seen[1].update_state(loss)
         return {metric.name: metric.result() for metric in self.losses_seen}
-
-
-class Patient(Adversaries):
-    """Only the critic waits for a second batch."""
-
-    def __init__(self):
-        super().__init__()
-        self.optimizers[0] = GradientAccumulation(keras.optimizers.SGD(0.1), 2)
 
 
 class CustomStep(keras.Model):
@@ -119,31 +111,30 @@ class Eager(Decorated):
         super().compile(*args, run_eagerly=True, **kwargs)
 
 
-class LossOfSamples(CustomStep):
-    """One number a sample, of which TensorFlow differentiates the sum."""
+class UnreducedLosses(keras.Model):
+    """Losses of several numbers, of which TensorFlow differentiates the sum; each has its own layer and tape."""
 
-    def losses_of(self, errors):
-        return tf.reduce_mean(errors, 1)
+    def __init__(self):
+        super().__init__()
+        self.of_samples, self.of_pixels, self.of_tasks = Dense(6), Dense(6), Dense(6)
+
+    def call(self, samples):
+        return self.of_samples(samples) + self.of_pixels(samples) + self.of_tasks(samples)
 
     def train_step(self, data):
-        with tf.GradientTape() as tape:
-            losses = 0.1 * self.losses_of((self(data, training=True) - data) ** 2)
-        apply_gradients(self.optimizer, tape, losses, self.trainable_weights)
+        pairs = []
+        for layer, losses_of in (
+            (self.of_samples, lambda errors: tf.reduce_mean(errors, 1)),
+            # What Keras's functions return for images, or the positions of a text.
+            (self.of_pixels, lambda errors: 0.2 * tf.reduce_mean(tf.reshape(errors, (-1, 2, 3)), 2)),
+            # One number for each of 6 columns, a mean over samples.
+            (self.of_tasks, lambda errors: tf.reduce_mean(errors, 0)),
+        ):
+            with tf.GradientTape() as tape:
+                losses = 0.1 * losses_of((layer(data) - data) ** 2)
+            pairs += zip(tape.gradient(losses, layer.trainable_weights), layer.trainable_weights, strict=True)
+        self.optimizer.apply_gradients(pairs)
         return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
-
-
-class LossOfPixels(LossOfSamples):
-    """What Keras's functions return for images, or the positions of a text."""
-
-    def losses_of(self, errors):
-        return 0.2 * tf.reduce_mean(tf.reshape(errors, (-1, 2, 3)), 2)
-
-
-class LossOfTasks(LossOfSamples):
-    """One number for each of 6 columns, a mean over samples."""
-
-    def losses_of(self, errors):
-        return tf.reduce_mean(errors, 0)
 
 
 class CustomLoss(keras.Model):
@@ -172,17 +163,7 @@ class ForReplicas(CustomLoss):
         return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
 
-MODELS = [
-    ForReplicas,
-    VariationalAutoencoder,
-    Adversaries,
-    Patient,
-    CustomLoss,
-    CustomStep,
-    LossOfSamples,
-    LossOfPixels,
-    LossOfTasks,
-]
+MODELS = [ForReplicas, VariationalAutoencoder, Adversaries, CustomLoss, CustomStep, UnreducedLosses]
 if KERAS_3:  # Keras 2 refuses a step that is a `tf.function`
     MODELS += [Decorated, Eager]
 

@@ -7,6 +7,7 @@ from keras import layers
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.references import once
 
 
 def train(strategy, **compiled):
@@ -26,7 +27,8 @@ def train(strategy, **compiled):
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_convolutions_and_pooling_give_the_weights_of_one_process():
-    expected = train(tf.distribute.get_strategy())
+    expected = once("empty replicas", lambda: train(tf.distribute.get_strategy()))
+    keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
     for compiled in ({}, {"run_eagerly": True}):
         for found, other in zip(train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True):
             np.testing.assert_allclose(found, other, atol=1e-5)

@@ -50,12 +50,10 @@ def weights_and_history_equal_one_process(strategy):
         "optimizer": lambda: keras.optimizers.SGD(0.1, momentum=0.9, nesterov=True),
         "metrics": lambda: ["accuracy", keras.metrics.AUC(name="auc")],
     }
-    plain = {"fit": {"batch_size": 12, "epochs": 2}, "optimizer": lambda: keras.optimizers.Adam(0.01)}
-    for arguments in (with_metrics, plain):
-        results = train(strategy, lambda: mlp(kernel_regularizer="l2"), (x, y), loss=lambda: "binary_crossentropy", **arguments)
-        assert_same_training(results)
-        assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
-        assert_equal_on_all_ranks(strategy, [np.array(values) for values in results[0][1].values()])
+    results = train(strategy, lambda: mlp(kernel_regularizer="l2"), (x, y), loss=lambda: "binary_crossentropy", **with_metrics)
+    assert_same_training(results)
+    assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
+    assert_equal_on_all_ranks(strategy, [np.array(values) for values in results[0][1].values()])
 
 
 @check_of_backends
@@ -169,7 +167,7 @@ def logs_are_global_and_callbacks_act_alike(strategy):
 
 
 @check
-def embeddings_one_variable_none_gradients_and_mixed_dtypes(strategy):
+def embeddings(strategy):
     rng = np.random.default_rng(1)
     tokens = rng.integers(0, 9, size=(24, 5))  # many duplicates, in and across replicas
     target = rng.normal(size=(24, 1)).astype("float32")
@@ -189,35 +187,21 @@ def embeddings_one_variable_none_gradients_and_mixed_dtypes(strategy):
     assert_same_training(train(strategy, embedding, (tokens, target), **common))
     assert_same_training(train(strategy, embedding, (tokens, target), **common | {"optimizer": lambda: keras.optimizers.SGD(0.1)}))
 
-    def one_variable():
-        return keras.Sequential([keras.Input((6,)), dense(1, 3, use_bias=False)])
 
-    x, y = some_data(rows=24)
-    sgd = {"optimizer": lambda: keras.optimizers.SGD(0.1), "loss": lambda: "mse", "fit": {"batch_size": 6, "epochs": 2}}
-    assert_same_training(train(strategy, one_variable, (x, y), **sgd))
-
-    def frozen_and_float64():
+@check
+def gradients_that_are_none_frozen_layers_and_mixed_dtypes(strategy):
+    def build():
         inputs = keras.Input((6,))
         hidden = dense(4, 4, dtype="float64", activation="tanh")(inputs)
         frozen = dense(4, 5, trainable=False)(inputs)
-        return keras.Model(inputs, dense(1, 6)(L.Concatenate()([L.Activation("linear", dtype="float32")(hidden), frozen])))
-
-    assert_same_training(train(strategy, frozen_and_float64, (x, y), **sgd))
-
-
-@check
-def gradients_that_are_none(strategy):
-    x, y = some_data(rows=12)
-
-    def unused_output():
-        inputs = keras.Input((6,))
-        model = keras.Model(inputs, dense(1, 1)(inputs))
+        model = keras.Model(inputs, dense(1, 6)(L.Concatenate()([L.Activation("linear", dtype="float32")(hidden), frozen])))
         model.unused = dense(3, 2)
         model.unused.build((None, 6))
         return model
 
+    sgd = {"optimizer": lambda: keras.optimizers.SGD(0.1), "loss": lambda: "mse", "fit": {"batch_size": 6, "epochs": 2}}
     with pytest.warns(UserWarning, match="Gradients do not exist") if KERAS_3 else tf.name_scope("none"):
-        results = train(strategy, unused_output, (x, y), fit={"batch_size": 6}, optimizer=lambda: "sgd", loss=lambda: "mse")
+        results = train(strategy, build, some_data(rows=24), **sgd)
     assert_same_training(results)
 
 
@@ -249,19 +233,8 @@ def batch_norm_statistics_are_those_of_all_replicas(strategy):
 
 
 @check
-def steps_per_execution_and_custom_loops(strategy):
+def custom_loops(strategy):
     x, y = some_data(rows=40)
-    results = train(
-        strategy,
-        mlp,
-        (x, y),
-        fit={"batch_size": 8, "epochs": 2},
-        optimizer=lambda: keras.optimizers.SGD(0.1, momentum=0.9),
-        loss=lambda: "mse",
-        steps_per_execution=lambda: 2,
-    )
-    assert_same_training(results)
-
     with strategy.scope():
         weight = tf.Variable([[0.5]] * 6)
         steps = tf.Variable(

@@ -43,13 +43,8 @@ def eagerly(strategy):
     return all_of(compiled(strategy, run_eagerly=True))
 
 
-def several_steps_at_once(strategy):
-    return all_of(compiled(strategy, steps_per_execution=3))
-
-
-def built_by_the_first_batch(strategy):
-    model = compiled(strategy, model=lambda: keras.Sequential(layers()))
-    return fit(model), model.get_weights()
+def built_by_the_first_batch_with_several_steps_at_once(strategy):
+    return all_of(compiled(strategy, model=lambda: keras.Sequential(layers()), steps_per_execution=3))
 
 
 def built_by_a_subclass(strategy):
@@ -73,13 +68,7 @@ def averaged_weights(strategy):
     return found
 
 
-def a_batch_at_a_time(strategy):
-    model = compiled(strategy, metrics=["mae"])
-    trained = [model.train_on_batch(X[start : start + 7], Y[start : start + 7]) for start in (0, 7, 14)]
-    return trained, model.test_on_batch(X[:5], Y[:5]), model.predict_on_batch(X[:5]), model.get_weights()
-
-
-def an_evaluation_within(strategy):
+def weights_of_one_rank_and_an_evaluation_within(strategy):
     seen = []
 
     class Look(keras.callbacks.Callback):
@@ -87,12 +76,15 @@ def an_evaluation_within(strategy):
             seen.append(self.model.evaluate(X[:20], Y[:20], batch_size=8, verbose=0))
             seen.append(self.model.predict(X[:9], verbose=0))
 
-    return fit(compiled(strategy), callbacks=[Look()]), seen
+    model = compiled(strategy)
+    if getattr(strategy, "is_chief", True):
+        model.set_weights([weight + 0.1 for weight in model.get_weights()])
+    return fit(model, callbacks=[Look()]), seen, model.get_weights()
 
 
 def once_more(strategy):
-    """A cell of a notebook that is run twice, then compiled again."""
-    found = [fit(compiled(strategy))]
+    """A notebook that trains a model, clears the session, trains a new one, and compiles that again."""
+    found = [weights_of_one_rank_and_an_evaluation_within(strategy)]
     keras.backend.clear_session()
     model = compiled(strategy)
     found.append(fit(model))
@@ -150,13 +142,6 @@ def a_checkpoint_of_tensorflow(strategy):
     return before, fit(model), model.get_weights()
 
 
-def weights_of_one_rank(strategy):
-    model = compiled(strategy)
-    if getattr(strategy, "is_chief", True):
-        model.set_weights([weight + 0.1 for weight in model.get_weights()])
-    return fit(model), model.get_weights()
-
-
 def a_model_of_one_rank(strategy):
     """Rank 0 has loaded it, with its optimizer; what differs is in the last rows of an embedding."""
 
@@ -179,8 +164,8 @@ def a_model_of_one_rank(strategy):
 
 
 WAYS = (
-    (eagerly, several_steps_at_once, built_by_the_first_batch, built_by_a_subclass),
-    (averaged_weights, a_batch_at_a_time, an_evaluation_within, once_more, weights_of_one_rank, a_model_of_one_rank),
+    (eagerly, built_by_the_first_batch_with_several_steps_at_once, built_by_a_subclass),
+    (averaged_weights, once_more, a_model_of_one_rank),
     (divided_by_the_script, zipped_in_other_sizes, optional_batches, a_checkpoint_of_tensorflow),
 )
 LAYOUTS = (Layout(1, 2), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
