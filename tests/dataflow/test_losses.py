@@ -22,7 +22,8 @@ def test_losses_of_all_conventions_in_one_step():
     with logged() as warnings:
         assert_as_one_process(strategy, "conventions", lambda: train_heads(losses, CHANGES))
         del losses["nested_function"]
-        assert_as_one_process(strategy, "eager conventions", lambda: train_heads(losses, CHANGES, run_eagerly=True))
+        # Eagerly, each step is analyzed anew: a full batch, and one of one sample.
+        assert_as_one_process(strategy, "eager conventions", lambda: train_heads(losses, CHANGES, BATCH + 1, run_eagerly=True))
     assert not warnings
 
 

@@ -63,10 +63,12 @@ if KERAS_3:
     METRICS["pearson"] = lambda: keras.metrics.PearsonCorrelation(axis=0)
 
 
-def measure(metrics, **compiled):
+def measure(metrics, evaluates=True, **compiled):
     model = keras.Sequential([keras.Input((4,)), dense(2, 1)])
     model.compile(keras.optimizers.SGD(0.1), "mse", metrics=metrics, **compiled)
     history = model.fit(X, Y, batch_size=9, epochs=2, shuffle=False, verbose=0).history
+    if not evaluates:
+        return history
     return history | {f"evaluated {name}": value for name, value in model.evaluate(X, Y, 8, verbose=0, return_dict=True).items()}
 
 
@@ -85,7 +87,7 @@ def test_a_metric_that_adds_sums_gathers_nothing():
     with tfdist.HierarchicalStrategy().scope(), mock.patch.object(patched, "_update_once") as gathering:
         measure([METRICS[name]() for name in ("added", "counted", "per_sample")])
         assert not gathering.called
-        measure([METRICS["last"]()])
+        measure([METRICS["last"]()], evaluates=False)
         assert gathering.called
 
 

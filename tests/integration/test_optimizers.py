@@ -6,7 +6,8 @@ from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, dense, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 
-NAMES = "SGD RMSprop Adagrad Adadelta Adam AdamW Adamax Nadam Ftrl Lion Adafactor Lamb Muon".split()
+# SGD and Adam are trained with their options, in the second test.
+NAMES = "RMSprop Adagrad Adadelta AdamW Adamax Nadam Ftrl Lion Adafactor Lamb Muon".split()
 
 
 def one_layer():
@@ -18,7 +19,7 @@ def test_every_keras_optimizer():
     strategy = HierarchicalStrategy()
     data = some_data(rows=24)
     names = [name for name in NAMES if hasattr(keras.optimizers, name)]
-    assert len(names) >= 11
+    assert len(names) >= 9
     for name in names:
         make = getattr(keras.optimizers, name)
         common = {"fit": {"batch_size": 8, "epochs": 2}, "loss": lambda: "mse"}

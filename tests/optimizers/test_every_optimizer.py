@@ -57,6 +57,8 @@ OPTIMIZERS = {
 }
 
 
+# LARS is in two other cases; the rest are in test_blend.py, test_gradient_accumulation.py and test_mixed_precision.py.
+ON_RANKS_ELSEWHERE = ("LARS", "Blend", "GradientAccumulation", "LossScaleOptimizer")
 # Each class once.
 IN_HALF_PRECISION = ("DGC, all arguments", "RMSpropToSGD", "Blend", "all at once")
 
@@ -142,7 +144,7 @@ def check_equal_to_one_process():
     strategy = HierarchicalStrategy()
     for name, optimizer in OPTIMIZERS.items():
         # With several ranks each has the largest elements of its own, so that only the dense ones are those of one process.
-        if name.startswith("DGC") and strategy.size > 1:
+        if name in ON_RANKS_ELSEWHERE or (name.startswith("DGC") and strategy.size > 1):
             continue
         results = train(
             strategy, mlp, some_data(rows=40), fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=lambda: "mse"

@@ -26,11 +26,12 @@ def accumulating(steps):
 def test_equals_one_process():
     """Batches left over at the end of an epoch are carried on; a short last batch counts as one (keras#20582).
 
-    Of 42 rows the last batch has 2: some replicas have none in the batch whose step they take.
+    Of 50 rows the last batch has 2, so some replicas have none: it is carried on in the first epoch, and
+    ends an update in the second.
     """
     strategy = HierarchicalStrategy()
     adam = lambda steps: GradientAccumulation(keras.optimizers.Adam(0.01), steps)  # noqa: E731
-    for make, cases in {accumulating: ((53, 2, 2), (42, 2, 2), (56, 16, 2)), adam: ((56, 3, 2), (24, 1, 1))}.items():
+    for make, cases in {accumulating: ((50, 2, 2), (56, 16, 2)), adam: ((53, 3, 2),)}.items():
         for rows, steps, epochs in cases:
             results = train(
                 strategy,

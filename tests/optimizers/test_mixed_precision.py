@@ -59,18 +59,17 @@ def a_scaled_loss_gives_the_same_steps(strategy):
 @check
 def an_infinity_on_any_replica_makes_all_skip(strategy):
     """Samples 16 to 31 are the second batch; its first sample is the first replica's, its last one the last replica's."""
-    three = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[16])
-    assert all(np.isfinite(weight).all() for weight in three.get_weights())
-    for row in (16, 31):
-        model = fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[row])
+    first, last = (fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[row]) for row in (16, 31))
+    assert all(np.isfinite(weight).all() for weight in first.get_weights())
+    assert_same_weights(last, first)
+    for model in (first, last):
         assert model.optimizer.scale == 2.0**14
         assert int(model.optimizer.iterations.numpy()) == 3
-        assert_same_weights(model, three)
         assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
 @check
-def a_skipped_step_leaves_what_is_kept_as_it_was(strategy):
+def a_skipped_step_leaves_residuals_and_accumulators_unchanged(strategy):
     for wrap, name in (
         (lambda: DGC(0.1, sparsity=0.5 if strategy.size == 1 else 0.6, rampup=(), dense_below=0), "residual"),
         (lambda: GradientAccumulation(sgd(), 8), "accumulated"),

@@ -90,9 +90,9 @@ def test_factors_are_averaged_and_inverses_follow_them():
     model.compile(optimizer, product)
     weights, running = model.get_weights()[0].astype("float64"), [0.0, 0.0]
     model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
-    for step, kept in enumerate((0, 0.5, 0.6)):  # the mean of the first two
+    for step, decay in enumerate((0, 0.5, 0.6)):  # the mean of the first two
         a, g = x[4 * step : 4 * step + 4], y[4 * step : 4 * step + 4]
-        running = [kept * old + (1 - kept) * new for old, new in zip(running, twin.factors(a, g, 4), strict=True)]
+        running = [decay * old + (1 - decay) * new for old, new in zip(running, twin.factors(a, g, 4), strict=True)]
         if step % 2 == 0:
             ((inputs, gradients),) = twin.inverses([running], (DAMPING, 4 * DAMPING)[step > 1])
         weights -= 0.1 * inputs @ (a.T @ g / 4) @ gradients
