@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -12,12 +13,13 @@ import tensorflow as tf
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps, sum_copies
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies
+from tfdist.comm.tensors import Copies, host_variable
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
 
@@ -66,8 +68,7 @@ class Executor:
         self._owner_reducer: Any = owner_reducer  # None unless the optimizer is sharded
         self.compresses, self.is_low_rank = compressed_reducer is not exact_reducer, compressed_reducer.is_low_rank
         if not backend.is_alone:
-            with tf.device("CPU:0"):
-                self._token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tfdist_token")
+            self._token = host_variable(0, tf.int64)
 
     def barrier(
         self, purpose: Callable[[], str], value: int | tf.Tensor, fingerprint: int | tf.Tensor = 0, *, maximum: bool = False
@@ -96,6 +97,12 @@ class Executor:
         total.set_shape([])
         graph_state()["barrier"] = total
         return total
+
+    @functools.cached_property
+    def background(self) -> BackgroundReducer:
+        """The reducer for arrays that are all-reduced beside the steps."""
+        by_host = getattr(self._exact_reducer, "by_host", self._exact_reducer)
+        return by_host if isinstance(by_host, BackgroundReducer) else BackgroundReducer(BlockingAllReduce(self._backend))
 
     def fits_one_message(self, values: list[Copies]) -> bool:
         """Whether gradients are all-reduced in one uncompressed message."""

@@ -1,8 +1,7 @@
 """The process group: all that a feature knows of communication."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import TypeVar
 
 import numpy as np
@@ -19,7 +18,7 @@ from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies, gather_strings, Gradient, merge_duplicates
+from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable, merge_duplicates
 from tfdist.errors import RankMismatchError, UnsupportedError
 
 _Batch = TypeVar("_Batch")
@@ -45,11 +44,7 @@ class ProcessGroup:
         self._control, self._backend = communicator
         self._global_executor, self._local_executor = executor, create_local_executor()
         self.global_world, self.first_random_stream = world, world.first_replica
-        with tf.device("CPU:0"):
-            self._fingerprint = tf.Variable(0, dtype=tf.int64, trainable=False, name="tfdist_fingerprint")
-            self._shards = tf.Variable([*world.parts, world.num_replicas], dtype=tf.int64, trainable=False, name="tfdist_shards")
-
-    # Membership --------------------------------------------------------------------------------------------------------------
+        self._fingerprint, self._shards = host_variable(0, tf.int64), host_variable([*world.parts, world.num_replicas], tf.int64)
 
     @property
     def active_world(self) -> World:
@@ -90,8 +85,6 @@ class ProcessGroup:
         """This rank's subgroup among disjoint groups of ranks."""
         return create_subgroup(self._backend, groups)
 
-    # Barriers ----------------------------------------------------------------------------------------------------------------
-
     def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
         """Waits for all ranks, and returns the sum of their integers."""
         return self._executor.barrier(purpose, value)
@@ -124,8 +117,6 @@ class ProcessGroup:
         """The error behind a message of TensorFlow, which passes on only the text of what a barrier raises."""
         found = self._global_executor.mismatch
         return found if found is not None and str(found) in message else None
-
-    # Tensors -----------------------------------------------------------------------------------------------------------------
 
     def all_reduce(
         self,
@@ -189,12 +180,14 @@ class ProcessGroup:
         """Whether values are small enough to be all-reduced together, uncompressed."""
         return self._executor.fits_one_message(values)
 
-    # Arrays of the host ------------------------------------------------------------------------------------------------------
-
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         """The arrays of all ranks, stacked by rank."""
         self.barrier(lambda: purpose or f"gather an array of {array.shape}")
         return self._control.all_gather_array(array[None])
+
+    def begin_all_reduce(self, array: np.ndarray) -> Future[np.ndarray]:
+        """Starts the all-reduce of a flat float32 array on a thread of its own."""
+        return self._global_executor.background.begin(array)
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         """The array of one rank; all have passed a barrier, and give an array of its shape and dtype."""
@@ -209,8 +202,6 @@ class ProcessGroup:
         """The message of rank 0."""
         self.barrier(lambda: "receive a message of rank 0")
         return self._control.broadcast_bytes(message)
-
-    # Timing ------------------------------------------------------------------------------------------------------------------
 
     def measure_steps(self, clock: StepClock | None) -> None:
         """Lets a clock time the steps that are traced from now on; None ends that."""

@@ -8,6 +8,8 @@ from typing import TypeVar
 import numpy as np
 import tensorflow as tf
 
+from tfdist.comm.tensors import host_variable
+
 _Result = TypeVar("_Result")
 
 
@@ -23,10 +25,8 @@ class StepClock:
 
     def __init__(self) -> None:
         self._waited_s = self._read_eagerly_s = self._step_waited_s = self._step_read_s = 0.0
-        with tf.init_scope(), tf.device("CPU:0"):
-            self._input_s, self._wire_s, self._idle_since_s, self._sent_bytes = (
-                tf.Variable(0, trainable=False, dtype=dtype) for dtype in (tf.float64, tf.float64, tf.float64, tf.int64)
-            )
+        self._input_s, self._wire_s, self._idle_since_s = (host_variable(0, tf.float64) for _ in range(3))
+        self._sent_bytes = host_variable(0, tf.int64)
 
     def begin_step(self) -> None:
         """Discards the time since the last step: callbacks and epoch boundaries have barriers too."""

@@ -4,12 +4,19 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 import tensorflow as tf
+from tensorflow.python.ops import resource_variable_ops
 
 from tfdist.errors import ArgumentTypeError
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Copies: TypeAlias = list[Gradient]
 """One value on each device of this rank."""
+
+
+def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
+    """Creates a single variable on the CPU, also in a strategy's scope or while tracing; a dataset can read it."""
+    with tf.init_scope(), tf.device("CPU:0"):
+        return resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False)
 
 
 def scale(value: Gradient, factor: float | tf.Tensor) -> Gradient:

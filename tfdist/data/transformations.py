@@ -6,8 +6,8 @@ from typing import NamedTuple
 import tensorflow as tf
 
 from tfdist.arguments import check_number
+from tfdist.comm.tensors import host_variable
 from tfdist.data.datasets.chain import sources
-from tfdist.state.host_variable import host_variable
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
 

@@ -155,8 +155,6 @@ class Analysis:
             return [each for each in operation.inputs if each.shape.rank != 0 or not (each.dtype.is_bool or each.dtype.is_integer)]
         return list(operation.inputs)
 
-    # One operation -----------------------------------------------------------------------------------------------------------
-
     def _compute(self, tensor: tf.Tensor, inputs: list[Value]) -> Value:
         operation, labelled = self.sources.recorder.producer(tensor), label_of(tensor)
         if operation is None or labelled is not None or operation.type in ("Const", "Placeholder", "ReadVariableOp"):
@@ -202,8 +200,6 @@ class Analysis:
             raise CannotConvertError
         output = replay(operation, tensors)[index]
         return output if self.is_inlining else as_recorded(output, operation.outputs[index])
-
-    # Functions, branches and loops -------------------------------------------------------------------------------------------
 
     def _inside(self, tensor: tf.Tensor, operation: Operation, inputs: list[Value]) -> Value | None:
         """Follows a tensor into the graphs that its operation calls; None to treat the operation like any other."""

@@ -101,8 +101,6 @@ class Corrector:
         """A value whose weighted average over replicas is that of one process; samples stay samples."""
         return self.convert(tensor, lambda value: self.as_degree(value, 0))
 
-    # Gradients ---------------------------------------------------------------------------------------------------------------
-
     def differentiate(
         self,
         targets: Sequence[tf.Tensor],
@@ -212,8 +210,6 @@ class Corrector:
             factor = found.scale[1] * replicas ** (1 - found.degree - is_mean)
             result = result if math.isclose(factor, 1) else Dependence(Form.PARTIAL, factor=factor)
         return tf.IndexedSlices(tensor, given.indices, given.dense_shape) if isinstance(given, tf.IndexedSlices) else tensor, result
-
-    # Variables ---------------------------------------------------------------------------------------------------------------
 
     def for_variable(self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
         """What a replica must write into its copy of a variable, and whether the copies must be averaged after the step."""

@@ -117,8 +117,6 @@ class ElasticRecovery(Recovery):
     def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
         self._retrier.run(Transaction(operation, self._state, variables, allows_join=False))
 
-    # Joining -----------------------------------------------------------------------------------------------------------------
-
     @property
     def is_joining(self) -> bool:
         return self.members.is_joining
@@ -209,8 +207,6 @@ class ElasticRecovery(Recovery):
         """Resets the count of prepared datasets."""
         self._prepared = self._prepared_by_others = 0
         self.skips_fit = False
-
-    # The hooks of the retrier ------------------------------------------------------------------------------------------------
 
     def is_active(self) -> bool:
         # Before the first step, a rank may have loaded state that the others do not have yet.

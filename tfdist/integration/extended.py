@@ -11,7 +11,7 @@ from tensorflow.python.eager import def_function
 
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist.cluster.world import World
-from tfdist.comm.tensors import Gradient, mean
+from tfdist.comm.tensors import Gradient, host_variable, mean
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
@@ -20,7 +20,6 @@ from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.losses.gradients import patch_optimizers
 from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
-from tfdist.state.host_variable import host_variable
 from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
@@ -51,8 +50,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         patch_replica_context()
         patch_cond()
         count_iterators()
-
-    # Topology --------------------------------------------------------------------------------------------------------------
 
     @property
     def _world(self) -> World:
@@ -92,8 +89,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         # Without merge_call, TensorFlow would reduce over this process's devices only.
         return self._world.has_peers or super()._use_merge_call()
 
-    # Data ------------------------------------------------------------------------------------------------------------------
-
     def _experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: object) -> RankDataset:
         if self.runner.sync.has_client_data and is_trained_on(current_call()):
             return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
@@ -108,8 +103,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         world, context = self._world, tf.distribute.experimental.ValueContext
         contexts = [context(world.first_replica + local, world.num_replicas) for local in range(world.num_local)]
         return distribute_utils.regroup([value_fn(each) for each in contexts], always_wrap=True)
-
-    # Steps -----------------------------------------------------------------------------------------------------------------
 
     def _call_for_each_replica(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords) -> object:
         is_inside = self.runner.context.step is not None
@@ -142,8 +135,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
             self._traced_steps[fn] = fn._clone(python_function=step)
         return self._traced_steps[fn]
-
-    # Reductions ------------------------------------------------------------------------------------------------------------
 
     def _batch_reduce_to(
         self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object
@@ -182,8 +173,6 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
         gathered = tf.transpose(self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order))
         return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)
-
-    # Variables -------------------------------------------------------------------------------------------------------------
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: object) -> tf.Variable:
         variable = super()._create_variable(next_creator, **kwargs)

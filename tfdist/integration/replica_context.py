@@ -1,7 +1,5 @@
 """The replica context: collectives that are called inside a replica."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

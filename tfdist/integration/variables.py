@@ -1,7 +1,5 @@
 """Distributed variables, of which each replica has a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf

@@ -143,8 +143,6 @@ class Stages:
         elif variables:
             self._model.optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
 
-    # Under a strategy ----------------------------------------------------------------------------------------------------
-
     def run(self, fn: Callable[[], _Result]) -> _Result:
         """Runs a function as a step of the model's strategy, if it has one."""
         return self._strategy.run(fn) if self._model.has_strategy else fn()

@@ -4,8 +4,6 @@ Several replicas of a process are threads that must stop together at a collectiv
 A single replica has no such limit, but all ranks must take the same branch, or some would wait forever.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import threading

@@ -1,7 +1,5 @@
 """The step context: how much of the global batch each replica has, for the code that runs inside a step."""
 
-from __future__ import annotations
-
 import contextlib
 
 import tensorflow as tf
@@ -34,8 +32,6 @@ class StepContext:
         """Whether the gradients of this step are averaged, and not summed."""
         return self.step is not None and self.step.averages
 
-    # In a replica ------------------------------------------------------------------------------------------------------------
-
     @property
     def replica(self) -> int:
         """Which of this rank's replicas is asking."""
@@ -63,8 +59,6 @@ class StepContext:
         """Logs once for each model how the loss of its custom step was understood."""
         if self.step is not None and self.step.averages and self.group.global_world.rank == 0:
             self._notices.log_loss(self.step.model, decision)
-
-    # Across this rank's replicas ---------------------------------------------------------------------------------------------
 
     @property
     def _num_local(self) -> int:

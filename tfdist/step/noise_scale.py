@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist.comm.tensors import Copies, Gradient, merge_duplicates
-from tfdist.state.host_variable import host_variable
+from tfdist.comm.tensors import Copies, Gradient, host_variable, merge_duplicates
 
 
 class NoiseScaleMeter:

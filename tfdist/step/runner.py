@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Literal, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
@@ -157,8 +158,6 @@ class StepRunner:
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
             step.shards = [BatchShard.create(world.num_replicas, count, total) for count in counts]
 
-    # Exchange ----------------------------------------------------------------------------------------------------------------
-
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch; called across replicas.
 
@@ -206,9 +205,10 @@ class StepRunner:
         return totals
 
     def exchange_dense(self, gradients: Sequence[tf.Tensor], within: Subgroup | None = None) -> list[tf.Tensor]:
-        """All-reduces one tensor a rank, for DGC's dense layers, or within the ranks that hold the same pipeline stage."""
+        """All-reduces one tensor a rank, for DGC's dense layers; or within a host, or the ranks that hold one pipeline stage."""
         if within is not None:
-            return split(within.all_reduce(join(gradients), "tfdist.stage"), gradients)
+            number = self.context.step.num_reductions if self.context.step else 0  # Horovod matches by name
+            return split(within.all_reduce(join(gradients), f"tfdist.subgroup.{number}"), gradients)
         return self.all_reduce([[gradient] for gradient in gradients], may_compress=True)
 
     def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
@@ -218,6 +218,10 @@ class StepRunner:
     def exchange_deltas(self, deltas: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
         """All-reduces what local steps have changed, after `round_barrier`; compressed if a state holds the residuals."""
         return self.group.all_reduce([[delta] for delta in deltas], state)
+
+    def begin_exchange(self, packed: np.ndarray) -> Future[np.ndarray]:
+        """Starts an all-reduce over all ranks that runs beside local steps, and may overwrite the array."""
+        return self.group.begin_all_reduce(packed)
 
     def all_reduce(
         self, values: list[Copies], owners: Sequence[int] | None = None, *, may_compress: bool = False
@@ -236,8 +240,6 @@ class StepRunner:
         """Multiplies the residuals that compression holds of the last exchange, whose loss scale has changed."""
         if self.context.step is not None and self.context.step.reducer_state is not None:
             self.context.step.reducer_state.rescale(factor)
-
-    # Update and commit -------------------------------------------------------------------------------------------------------
 
     def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
         """Has `apply` update what this rank owns, and publishes it; an optimizer that updates everything need not call this."""

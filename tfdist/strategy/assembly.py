@@ -12,11 +12,13 @@ from tfdist.arguments import check_known
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.executor import Executor
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.comm.reducers.selection import ALGORITHMS, create_owner_reducer
+from tfdist.comm.reducers.base import BucketReducer
+from tfdist.comm.reducers.nccl import NcclReducer
+from tfdist.comm.reducers.selection import ALGORITHMS, create_compressed_reducer, create_owner_reducer, create_reducer
 from tfdist.comm.reducers.small import SmallReducer
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
@@ -31,9 +33,8 @@ from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.preflight import versions
-from tfdist.strategy.reducers import create_reducers
 from tfdist.sync.base import Sync
-from tfdist.sync.policies.registry import create_sync_policy, policy_for
+from tfdist.sync.policies.registry import policy_for
 
 _log = logging.getLogger(__name__)
 
@@ -110,17 +111,17 @@ def assemble(options: Options) -> Assembly:
     coordinator.compare("HierarchicalStrategy", {"strategy": settings})
 
     topology, sync = devices.topology, options.sync
-    reducers = create_reducers(communicator, devices, options.algorithm, options.compression)
+    exact, compressed = _reducers(communicator, devices, options)
     # Federated clients are simulated in one process too.
     if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
         notice(_log, "There is only one process: sync=%s does nothing.", type(sync).__name__)
         sync = None
     if sync is not None:
-        check_compatible({**features, Feature.COMPRESSION: reducers.compresses and options.compression})
+        check_compatible({**features, Feature.COMPRESSION: compressed is not exact and options.compression})
     groups = shard_groups(topology, options.shard_optimizer)
     to_owners = create_owner_reducer(backend, topology, groups) if groups else None
     small = SmallReducer(backend)
-    executor = Executor(backend, coordinator, options.fusion_bytes, reducers.exact, reducers.compressed, to_owners, small)
+    executor = Executor(backend, coordinator, options.fusion_bytes, exact, compressed, to_owners, small)
     world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
     step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
@@ -131,14 +132,27 @@ def assemble(options: Options) -> Assembly:
     if options.pipelined > 1:
         runner.updater = StageRanks(runner, backend, options.pipelined)
     if backend.is_elastic:
-        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, reducers.exact, options.algorithm)
+        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, exact, options.algorithm)
     if sync is not None:
-        runner.sync = policy = create_sync_policy(sync, runner, reducers.by_host, backend, compresses=reducers.compresses)
+        runner.sync = policy = policy_for(sync)(sync, runner)
         runner.state.register("sync", policy)
     synchronize_process_settings(world, control, coordinator)
     if isinstance(runner.recovery, ElasticRecovery):
         runner.recovery.share_start()
     return Assembly(runner, coordinator, devices, settings)
+
+
+def _reducers(connected: Communicator, devices: Devices, options: Options) -> tuple[BucketReducer, BucketReducer]:
+    """The exact all-reduce, and the one for gradients; without compression they are the same."""
+    topology, algorithm, compression = devices.topology, options.algorithm, options.compression
+    exact = by_host = create_reducer(connected, topology, algorithm, on_gpus=any("GPU" in device for device in devices.own))
+    if devices.gpus_are_connected and algorithm in ("auto", "engine"):
+        exact = NcclReducer(devices.replicas, topology.size, by_host)
+    if compression != "none" and topology.num_hosts > 1:
+        return exact, create_compressed_reducer(connected.backend, topology, compression, by_host)
+    if compression != "none" and connected.control.rank == 0:
+        notice(_log, "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing.", compression)
+    return exact, exact
 
 
 def _settings(options: Options, backend: Backend) -> dict[str, object]:

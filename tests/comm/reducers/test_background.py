@@ -1,4 +1,5 @@
 import threading
+import types
 
 import numpy as np
 import pytest
@@ -6,7 +7,7 @@ import tensorflow as tf
 
 from tests.comm.test_executor import Doubling, FakeCoordinator
 from tfdist.comm.executor import Executor
-from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
+from tfdist.comm.reducers.background import BackgroundReducer
 
 
 class InOrder(Doubling):
@@ -14,7 +15,9 @@ class InOrder(Doubling):
 
 
 def create_executor(all_reduce_array):
-    total = BackgroundReducer(BlockingAllReduce(all_reduce_array))
+    total = BackgroundReducer(
+        types.SimpleNamespace(begin=lambda array: types.SimpleNamespace(array=all_reduce_array(array), left=0))
+    )
     return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
 

@@ -6,12 +6,12 @@ import itertools
 import queue
 import threading
 import types
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.flow import Flow
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
@@ -23,13 +23,16 @@ _MAX_IN_FLIGHT = 2
 
 
 class BlockingAllReduce:
-    """Adapts a blocking all-reduce of flat arrays to the interface of `PlannedAllReduce`."""
+    """Adapts a backend's own all-reduce to the interface of `PlannedAllReduce`."""
 
-    def __init__(self, all_reduce_array: Callable[[np.ndarray], np.ndarray]) -> None:
-        self._all_reduce = all_reduce_array
+    _numbers = itertools.count()  # Horovod matches operations by name in the whole process, and learns it only in a graph
+
+    def __init__(self, backend: Backend) -> None:
+        name, signature = f"tfdist.delayed.{next(self._numbers)}", [tf.TensorSpec([None], tf.float32)]
+        self._all_reduce = tf.function(lambda tensor: backend.all_reduce([tensor], name)[0], signature, autograph=False)
 
     def begin(self, array: np.ndarray) -> types.SimpleNamespace:
-        return types.SimpleNamespace(array=self._all_reduce(array), left=0)  # like a finished `Flow`
+        return types.SimpleNamespace(array=self._all_reduce(tf.constant(array)).numpy(), left=0)  # like a finished `Flow`
 
     def progress(self) -> None:
         """Does nothing, since `begin` has finished the all-reduce."""

@@ -27,14 +27,14 @@ class NcclReducer(BucketReducer):
     _groups = itertools.count(1)  # process-wide, as TensorFlow's group keys are
 
     def __init__(self, devices: Sequence[str], size: int, by_host: BucketReducer) -> None:
-        self._devices, self._count, self._by_host = devices, len(devices) * size, by_host
+        self._devices, self._count, self.by_host = devices, len(devices) * size, by_host
         self._group = next(self._groups)  # all processes create their strategies in the same order
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         firsts = [copies[0] for copies in values]
         fixed = all(tensor.shape.is_fully_defined() for tensor in firsts)
         if tf.executing_eagerly() or not fixed or len(values[0]) != len(self._devices):
-            return (yield from self._by_host.steps(values, state))
+            return (yield from self.by_host.steps(values, state))
         packed = []
         for device, copies in zip(self._devices, zip(*values, strict=True), strict=True):
             with tf.device(device):

@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
-from tfdist.comm.tensors import Copies
+from tfdist.comm.tensors import Copies, host_variable
 
 
 class Packer:
@@ -26,8 +26,7 @@ class Packer:
     def __init__(self, multiple: int = 1) -> None:
         self._multiple = multiple
         self._pool = BufferPool()
-        with tf.device("CPU:0"):
-            self._no_constant = tf.Variable(0, trainable=False, name="tfdist_no_constant")
+        self._no_constant = host_variable(0, tf.int32)
 
     def pack(self, values: list[Copies]) -> tf.Tensor:
         """Adds the copies of all values into one flat tensor, which may be overwritten."""

@@ -1,7 +1,5 @@
 """Patches of operations whose output is as wide as the longest sample of a batch, such as the one behind `TextVectorization`."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Sequence

@@ -80,8 +80,6 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
             config["learning_rate"] = rate if isinstance(rate, dict) else float(rate)
         return config
 
-    # The methods of legacy optimizers that `tfa.optimizers.extend_with_decoupled_weight_decay` calls --------------------------
-
     @property
     def has_decoupled_decay(self) -> bool:
         """Whether this optimizer has that extension, which then owns `weight_decay`."""

@@ -45,8 +45,6 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     def create_variables(self, variables: Variables) -> None:
         """Creates this optimizer's own state; called once."""
 
-    # What Keras calls --------------------------------------------------------------------------------------------------------
-
     def build(self, variables: Sequence[tf.Variable]) -> None:
         if not getattr(self, "_wrapper_is_built", False):
             self._wrapper_is_built = True

@@ -1,7 +1,5 @@
 """Records what the user's Python code takes out of a step's tensors, where the analysis cannot follow it."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """One replica of an analyzed step, as `tfdist.dataflow` sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

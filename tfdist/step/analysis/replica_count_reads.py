@@ -1,7 +1,5 @@
 """Tracks where user code reads `num_replicas_in_sync`."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from types import FrameType

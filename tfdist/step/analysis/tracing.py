@@ -1,7 +1,5 @@
 """Runs a step that has the user's code under the analysis of `tfdist.dataflow`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Mapping

@@ -19,8 +19,9 @@ from tfdist.state.placement import PARTIAL, PER_RANK, placement_of, REPLICATED, 
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
 from tfdist.step.features import optimizer_features
+from tfdist.step.runner import StepRunner
 from tfdist.sync import FederatedAveraging, LocalSGD
-from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.base import LocalStepPolicy
 
 _Result = TypeVar("_Result")
 
@@ -31,8 +32,8 @@ class WeightAveraging(LocalStepPolicy):
     has_local_state = True
     _sync: LocalSGD | FederatedAveraging
 
-    def __init__(self, sync: LocalSGD | FederatedAveraging, context: PolicyContext) -> None:
-        super().__init__(sync, context)
+    def __init__(self, sync: LocalSGD | FederatedAveraging, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
         self._outers: weakref.WeakKeyDictionary[keras.Model, list[OuterOptimizer]] = weakref.WeakKeyDictionary()
         self._weights: list[tf.Variable] = []
         self._start: list[tf.Tensor] = []

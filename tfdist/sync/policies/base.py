@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
 
 import numpy as np
 import tensorflow as tf
@@ -14,22 +13,13 @@ from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Features
 from tfdist.errors import CheckpointError
-from tfdist.state.host_variable import host_variable
 from tfdist.state.store import assign
 from tfdist.step.components import SyncPolicy
 from tfdist.step.runner import StepRunner
 from tfdist.sync.base import Sync
-from tfdist.sync.policies.packing import AsyncAllReduce
-
-
-class PolicyContext(NamedTuple):
-    """What a policy is built from, besides its settings."""
-
-    runner: StepRunner
-    compresses: bool
-    create_async_all_reduce: Callable[[], AsyncAllReduce]
 
 
 class LocalStepPolicy(SyncPolicy):
@@ -48,10 +38,10 @@ class LocalStepPolicy(SyncPolicy):
 
     has_local_steps, has_local_state, staleness = True, False, 0
 
-    def __init__(self, sync: Sync, context: PolicyContext) -> None:
-        self._sync, self._runner, self._group = sync, context.runner, context.runner.group
+    def __init__(self, sync: Sync, runner: StepRunner) -> None:
+        self._sync, self._runner, self._group = sync, runner, runner.group
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
-        self._residuals = ReducerState() if context.compresses else None
+        self._residuals = ReducerState() if runner.group.compresses else None
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
         self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()

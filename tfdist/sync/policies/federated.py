@@ -21,9 +21,10 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedSte
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.state.store import assign
+from tfdist.step.runner import StepRunner
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
-from tfdist.sync.policies.base import PolicyContext, statistics_of
+from tfdist.sync.policies.base import statistics_of
 
 
 class FederatedRounds(WeightAveraging):
@@ -33,8 +34,8 @@ class FederatedRounds(WeightAveraging):
     _sync: FederatedAveraging
     _input: _ClientInput
 
-    def __init__(self, sync: FederatedAveraging, context: PolicyContext) -> None:
-        super().__init__(sync, context)
+    def __init__(self, sync: FederatedAveraging, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
         self._round = self._finished_samples = 0
         self._is_in_round = False
         self._has_own_data = sync.clients is None and self._group.size > 1

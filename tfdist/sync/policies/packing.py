@@ -1,14 +1,10 @@
 """Packs tensors into one float32 buffer, for an all-reduce that is weighted by samples."""
 
-from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
-
-AsyncAllReduce = Callable[[np.ndarray], Future[np.ndarray]]
-"""Starts an in-place all-reduce that runs beside the steps."""
 
 
 class InFlight(NamedTuple):

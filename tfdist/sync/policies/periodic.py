@@ -10,9 +10,9 @@ from tfdist._compat.variables import optimizers_of
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.state.placement import PER_RANK, set_placement
+from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
-from tfdist.sync.policies.base import PolicyContext
 from tfdist.sync.policies.packing import pack_weighted, unpack
 
 
@@ -21,8 +21,8 @@ class PeriodicAveraging(WeightAveraging):
 
     _sync: LocalSGD
 
-    def __init__(self, sync: LocalSGD, context: PolicyContext) -> None:
-        super().__init__(sync, context)
+    def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
         self._host_group = self._group.split(self._group.global_world.topology.groups) if sync.scope == "hosts" else None
         self._is_local = self._is_traced_local = False
 
@@ -39,8 +39,7 @@ class PeriodicAveraging(WeightAveraging):
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         if self._host_group is None:
             return gradients
-        number = self._runner.context.step.num_reductions if self._runner.context.step else 0
-        total = self._host_group.all_reduce(pack_weighted(gradients, samples), f"tfdist.inside.{number}")
+        (total,) = self._runner.exchange_dense([pack_weighted(gradients, samples)], self._host_group)
         return unpack(total[:-1] / tf.maximum(total[-1], 1), gradients)
 
     def begin_steps(self, model: keras.Model) -> None:

@@ -13,8 +13,9 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedStepError
+from tfdist.step.runner import StepRunner
 from tfdist.sync.bounded_staleness import BoundedStaleness
-from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 
 
@@ -23,9 +24,9 @@ class StaleGradients(LocalStepPolicy):
 
     _sync: BoundedStaleness
 
-    def __init__(self, sync: BoundedStaleness, context: PolicyContext) -> None:
-        super().__init__(sync, context)
-        self._all_reduce, self.staleness = context.create_async_all_reduce(), sync.staleness
+    def __init__(self, sync: BoundedStaleness, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
+        self.staleness = sync.staleness
         self._in_flight: dict[int, collections.deque[InFlight]] = {}
         self._mean_squares: dict[int, np.ndarray | None] = {}
 
@@ -46,7 +47,7 @@ class StaleGradients(LocalStepPolicy):
     def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
         self.handed_bytes += packed.nbytes
         sent = self._in_flight.setdefault(number, collections.deque())
-        sent.append(InFlight(self._all_reduce(packed), weights))
+        sent.append(InFlight(self._runner.begin_exchange(packed), weights))
         if len(sent) <= self._sync.staleness:
             return np.zeros(len(packed) - 1, np.float32)
         arrived, start_s = sent.popleft(), time.perf_counter()

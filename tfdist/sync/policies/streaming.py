@@ -12,8 +12,9 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy
 from tfdist.plans.fragments import count_fragment_syncs, plan_fragments
 from tfdist.state.store import assign
+from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
-from tfdist.sync.policies.base import LocalStepPolicy, PolicyContext
+from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 from tfdist.sync.policies.periodic import PeriodicAveraging
 
@@ -23,9 +24,8 @@ class StreamingRounds(PeriodicAveraging):
 
     _deltas, _apply = LocalStepPolicy._deltas, LocalStepPolicy._apply  # nothing is left for the end of a round
 
-    def __init__(self, sync: LocalSGD, context: PolicyContext) -> None:
-        super().__init__(sync, context)
-        self._all_reduce = context.create_async_all_reduce()
+    def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
         self._slices: list[slice] = []
         self._in_flight: InFlight | None = None
         self._turns = 0
@@ -90,7 +90,7 @@ class StreamingRounds(PeriodicAveraging):
         self._sent_at[index] = now
         self.exchanges += 1
         self.handed_bytes += packed.nbytes
-        self._in_flight = InFlight(self._all_reduce(packed), weights.numpy(), index)
+        self._in_flight = InFlight(self._runner.begin_exchange(packed), weights.numpy(), index)
 
     def _receive(self) -> None:
         """Applies the fragment in flight, keeping on top of it what this rank has changed since sending it."""

@@ -21,6 +21,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.backends.tcp.backend import connect_members
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.tensors import host_variable
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 _SMALL = 64
@@ -44,8 +45,7 @@ class HorovodBackend(Backend):
 
     @functools.cached_property
     def _zero(self) -> tf.Variable:
-        with tf.init_scope(), tf.device("CPU:0"):
-            return tf.Variable(0, trainable=False, name="tfdist_zero")
+        return host_variable(0, tf.int32)
 
     @property
     def size(self) -> int:  # type: ignore[override]

@@ -92,8 +92,6 @@ class ElasticMesh(Mesh):
             if each is not None:
                 each.close()
 
-    # Failure detection -------------------------------------------------------------------------------------------------------
-
     def check_peers(self, awaited: Collection[int] = ()) -> None:
         """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it is `awaited`."""
         if self.is_evicted(unless_broken=True) or self.is_broken or self._ended.intersection(awaited):
@@ -132,8 +130,6 @@ class ElasticMesh(Mesh):
     def own_port(self) -> int:
         """The port on which this process listens."""
         return int(self._listener.getsockname()[1])
-
-    # Agreement ---------------------------------------------------------------------------------------------------------------
 
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
         """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.reconfigure`.
@@ -228,8 +224,6 @@ class ElasticMesh(Mesh):
         states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(map(int, membership["joining"]))
         return dict(sorted(states.items(), key=lambda each: (each[1] is None, each[0])))
 
-    # Joining -----------------------------------------------------------------------------------------------------------------
-
     def ask(self, name: str) -> str:
         """Asks the running job for a named value, as a joining worker; blocks until a rank answers."""
         return str(self._request({"ask": name})["answer"])
@@ -263,8 +257,6 @@ class ElasticMesh(Mesh):
                         self._contact = None
             time.sleep(_PAUSE_S)
         raise ConnectionError(f"No rank remains of the job that rank {self.rank} was to join.")
-
-    # Control messages --------------------------------------------------------------------------------------------------------
 
     def _send(self, ranks: Iterable[int], message: Message) -> None:
         for rank in [rank for rank in ranks if rank in self._watched]:
