@@ -4,12 +4,20 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 import tensorflow as tf
+from tensorflow.python.ops import resource_variable_ops
 
 from tfdist.errors import ArgumentTypeError
+from tfdist.xla.scopes import Outside, outside_xla
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Copies: TypeAlias = list[Gradient]
 """One value on each device of this rank."""
+
+
+def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
+    """Creates a single variable on the CPU, also in a strategy's scope or while tracing; a dataset can read it."""
+    with tf.init_scope(), tf.device("CPU:0"):
+        return resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False)
 
 
 def scale(value: Gradient, factor: float | tf.Tensor) -> Gradient:
@@ -25,7 +33,8 @@ def merge_duplicates(value: Gradient) -> Gradient:
     """Sums the slices with equal indices: Keras 3's Adam would square and add them one by one."""
     if not isinstance(value, tf.IndexedSlices):
         return value
-    indices, positions = tf.unique(value.indices)
+    with outside_xla(Outside.DYNAMIC):
+        indices, positions = tf.unique(value.indices)
     rows = tf.math.unsorted_segment_sum(value.values, positions, tf.size(indices))
     return tf.IndexedSlices(rows, indices, value.dense_shape)
 

@@ -10,9 +10,9 @@ from tfdist.plans.segments import Node, plan_segments
 from tfdist.xla.placement import Placed, PlacedGraph
 from tfdist.xla.scopes import Outside
 
-_MIN_OPERATIONS = 12
-"""A smaller segment takes longer to launch than to run as it is."""
-_FREE = frozenset(("Identity", "NoOp", "ReadVariableOp"))
+_MIN_WORK, _WORK_OF_MATRIX = 12, 4
+"""A segment of fewer operations on scalars, or on matrices, takes longer to launch than to run as it is."""
+_FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 _MUST_COMPILE = "_XlaMustCompile"
 Segment = list[Placed]
 
@@ -73,7 +73,7 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
         segments = plan()
     shared = {tensor.op for segment in segments for tensor in _inputs_of(segment)}
     segments = [_without_shared_reads(segment, shared) for segment in segments]
-    return [segment for segment in segments if _size(segment) >= _MIN_OPERATIONS]
+    return [segment for segment in segments if _work(segment) >= _MIN_WORK]
 
 
 def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:
@@ -86,9 +86,10 @@ def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segmen
     return [placed for placed in segment if not is_shared_read(placed.op)]
 
 
-def _size(operations: Iterable[Placed]) -> int:
+def _work(operations: Iterable[Placed]) -> int:
     bodies = [body.operations.values() for placed in operations for body in placed.bodies.values()]
-    return sum(placed.op.type not in _FREE for placed in operations) + sum(map(_size, bodies))
+    ranks = [[each.shape.rank for each in placed.op.outputs] for placed in operations if placed.op.type not in _FREE]
+    return sum(1 if set(each) <= {0, 1} else _WORK_OF_MATRIX for each in ranks) + sum(map(_work, bodies))
 
 
 def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef]) -> None:

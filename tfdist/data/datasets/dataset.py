@@ -17,7 +17,7 @@ from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.global_input import GlobalInput
-from tfdist.data.datasets.iteration_count import catch_up, first_unshuffled, without_tuner
+from tfdist.data.datasets.iteration_count import catch_up, first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
@@ -77,8 +77,7 @@ class RankDataset(input_lib.DistributedDataset):
     """
 
     def __init__(self, source: BatchSource, strategy: tf.distribute.Strategy) -> None:
-        self._source, self._original, self._strategy = source, source.dataset, strategy
-        self._dataset = without_tuner(self._original)  # once: tf.data optimizes each new dataset when it is first read
+        self._source, self._dataset, self._strategy = source, source.dataset, strategy
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
 
@@ -98,8 +97,7 @@ class RankDataset(input_lib.DistributedDataset):
         if source.elements == "fingerprinted shards" and source.whole is not None:
             self._strategy.extended.runner.inputs.dataset = source.whole
         with tf.device("CPU:0"):
-            current = source.dataset  # federated clients change from round to round
-            dataset = self._dataset if current is self._original else without_tuner(current)
+            dataset = source.dataset  # federated clients change from round to round
             if tf.executing_eagerly():
                 catch_up(dataset)
             return RankIterator(iter(dataset), self._strategy, source.elements, source.padding)

@@ -5,6 +5,7 @@ took 0.2 ms per op: 45 ms for the functions that shard batches, against 13 ms th
 keeping integers on their device; on the host, where datasets are read, that attribute changes nothing else.
 """
 
+import inspect
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -12,6 +13,10 @@ import tensorflow as tf
 from tensorflow.python.data.ops import dataset_ops
 from tensorflow.python.data.util import structure
 
+# Handing an element to another thread takes longer than any of our functions. TensorFlow 2.15 lacks the second option.
+_IN_CALLING_THREAD = {"use_inter_op_parallelism": False}
+if "force_synchronous" in inspect.signature(tf.raw_ops.MapDataset).parameters:
+    _IN_CALLING_THREAD["force_synchronous"] = True
 # Traced functions with their output specs, shared by all datasets so that a later `fit` starts sooner.
 _traced: dict[Hashable, tuple[Any, Any]] = {}
 
@@ -22,8 +27,7 @@ def fast_map(dataset: tf.data.Dataset, function: Callable[..., object], *key: Ha
     `key` is all that the function depends on besides the element spec; it is traced once per key, or every time without one.
     """
     traced, spec = _trace(function, (dataset.element_spec,), key)
-    # In the calling thread: handing an op to another takes longer than any of ours.
-    return wrap_variant(tf.raw_ops.MapDataset(use_inter_op_parallelism=False, **_arguments(dataset, traced, spec)), spec, dataset)
+    return wrap_variant(tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec)), spec, dataset)
 
 
 def fast_scan(dataset: tf.data.Dataset, state: tf.Tensor, function: Callable[..., object], *key: Hashable) -> tf.data.Dataset:

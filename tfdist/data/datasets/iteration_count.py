@@ -1,7 +1,6 @@
 """Creation of dataset iterators, and their count, which determines the order of a dataset that reshuffles."""
 
 import functools
-import os
 
 import tensorflow as tf
 from tensorflow.core.framework import graph_pb2
@@ -47,21 +46,6 @@ def catch_up(dataset: tf.data.Dataset) -> None:
         while original is not None and each.tfdist_replayed < getattr(original, _COUNT, 0):
             each.tfdist_replayed += 1
             iter(each)
-
-
-def without_tuner(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Turns tf.data's autotuner off, unless the user asks for it. `AUTOTUNE` then means one parallel call per core.
-
-    When an iterator is dropped, its tuner may miss the signal to end: it checks for cancellation before that is recorded, and
-    sleeps on. Whoever drops it, as Keras does after each epoch, waits: 0.3 to 2.6 s after one epoch in three (TensorFlow 2.22).
-    """
-    if not tf.executing_eagerly():  # options cannot be read in a graph, and the dataset has been through here
-        return dataset
-    options = tf.data.Options()
-    options.autotune.enabled = bool(dataset.options().autotune.enabled)
-    if not options.autotune.enabled and hasattr(options.autotune, "initial_parallelism"):  # else at most 16
-        options.autotune.initial_parallelism = os.cpu_count()
-    return dataset.with_options(options)
 
 
 def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
