@@ -1,3 +1,6 @@
+import threading
+import weakref
+
 import numpy as np
 import pytest
 import tensorflow as tf
@@ -63,14 +66,26 @@ def test_batch_like_reads_only_for_unknown_shapes():
     assert len(read) == 2
 
 
-@pytest.mark.parametrize("asked", [False, True])
-def test_the_autotuner_is_off_unless_asked_for(asked):
-    options = tf.data.Options()
-    if asked:
-        options.autotune.enabled = True
-    dataset = tf.data.Dataset.range(8).batch(4).with_options(options)
-    iterator = iter(HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(dataset))
-    assert iterator._iterator._dataset.options().autotune.enabled is asked
+def test_a_plain_map_is_parallelized_as_in_one_process():
+    both = threading.Barrier(2, timeout=30)
+
+    def load(index):
+        if index < 2:
+            both.wait()  # raises unless a second call runs beside this one
+        return index
+
+    samples = tf.data.Dataset.range(8).map(lambda index: tf.numpy_function(load, [index], tf.int64, stateful=False))
+    batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(samples.batch(4))
+    assert [batch.numpy().tolist() for batch in batches] == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+def test_an_iterator_that_is_slow_to_end_does_not_hold_up_the_next_epoch():
+    may_end, has_ended = threading.Event(), threading.Event()
+    iterator = iter(HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(8).batch(4)))
+    weakref.finalize(iterator._iterator, lambda: may_end.wait(30) and has_ended.set())
+    del iterator
+    may_end.set()
+    assert has_ended.wait(30)
 
 
 def test_all_epochs_read_one_dataset_since_tf_data_optimizes_each_new_one():

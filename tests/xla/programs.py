@@ -51,7 +51,9 @@ def dense(width=8, cls=keras.Model):
 
 def recurrent():
     layers = keras.layers
-    return keras.Sequential([keras.Input((5,), dtype="int32"), layers.Embedding(20, 4), layers.SimpleRNN(4), layers.Dense(3, "softmax")])
+    return keras.Sequential(
+        [keras.Input((5,), dtype="int32"), layers.Embedding(20, 4), layers.SimpleRNN(4), layers.Dense(3, "softmax")]
+    )
 
 
 class TwoOptimizers(keras.Model):

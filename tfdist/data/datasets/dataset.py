@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import logging
+import threading
+import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -28,6 +30,7 @@ from tfdist.errors import UsageError
 _log = logging.getLogger(__name__)
 _POLICY = tf.data.experimental.AutoShardPolicy
 _State = TypeVar("_State")
+_DROP_S = 0.01
 
 
 def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strategy, inputs: InputTracker) -> RankDataset:
@@ -100,7 +103,11 @@ class RankDataset(input_lib.DistributedDataset):
             dataset = source.dataset  # federated clients change from round to round
             if tf.executing_eagerly():
                 catch_up(dataset)
-            return RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
+            inner = iter(dataset)
+        iterator = RankIterator(inner, self._strategy, source.elements, source.padding)
+        if tf.executing_eagerly():
+            weakref.finalize(iterator, _drop, [inner]).atexit = False
+        return iterator
 
     @property
     def element_spec(self) -> object:
@@ -155,3 +162,14 @@ class _TracedInput(BatchSource):
 
     def skip(self, steps: int) -> BatchSource:
         raise UsageError("Call `skip` on a distributed dataset before passing it to a `tf.function`.", steps=steps)
+
+
+def _drop(last_reference: list[tf.data.Iterator]) -> None:
+    """Destroys an iterator in a thread of its own, and waits for that only as long as it normally takes.
+
+    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is recorded, and sleeps on. The thread
+    that drops the iterator, as Keras does after each epoch, then waits for seconds (TensorFlow 2.22), and all ranks with it.
+    """
+    thread = threading.Thread(target=last_reference.clear, name="tfdist-drop-iterator")
+    thread.start()
+    thread.join(_DROP_S)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import threading
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -17,7 +16,6 @@ from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 
 _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)  # TensorFlow keeps these in host memory even for a GPU
-_DROP_S = 0.01
 
 
 class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIteratorInterface):
@@ -26,8 +24,6 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def __init__(self, iterator: tf.data.Iterator, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> None:
         self._iterator, self._strategy, self._elements, self._padding = iterator, strategy, elements, padding
         self._ahead: ReadAhead | None = None
-        if tf.executing_eagerly():
-            weakref.finalize(self, _drop, [iterator]).atexit = False
 
     def __iter__(self) -> RankIterator:
         return self
@@ -111,17 +107,6 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     @property
     def _type_spec(self) -> RankIteratorSpec:
         return RankIteratorSpec.of(self._iterator._type_spec, self._strategy, self._elements, self._padding)
-
-
-def _drop(last_reference: list[tf.data.Iterator]) -> None:
-    """Destroys an iterator in a thread of its own, and waits for that only as long as it normally takes.
-
-    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is recorded, and sleeps on. The thread
-    that drops the iterator, as Keras does after each epoch, then waits for seconds (TensorFlow 2.22), and all ranks with it.
-    """
-    thread = threading.Thread(target=last_reference.clear, name="tfdist-drop-iterator")
-    thread.start()
-    thread.join(_DROP_S)
 
 
 class _Optional:
