@@ -99,6 +99,7 @@ OLDEST = (
     "sharding/test_optimizer_sharding.py::test_half_precision[mpi-2x1]",
     "step/test_training.py::test_ranks_shuffle_alike_without_a_seed_of_the_user[mpi-2x1]",
     "integration/test_written_weights.py::test_a_gradient_step_by_hand_is_that_of_one_process[mpi-2x1]",
+    "xla/test_compiled_steps.py::test_fit_evaluate_and_predict[none-1x2]",
 )
 # What everything else stands on.
 EVERY_LAYOUT = ("comm/backends/", "comm/reducers/")

@@ -97,7 +97,6 @@ TWO_HOSTS = {"hosts": ("a", "b")}
         ),
         ({}, "note", "DistributedOptimizer does not all-reduce"),
         ({}, "note", "Gloo.*16-bit floats slowly.*--launcher mpirun"),
-        ({}, "note", "jit_compile=True.*jit_compile=False"),
     ],
 )
 def test_each_problem_has_its_remedy(changes, level, expected):

@@ -12,7 +12,6 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.training import some_data
 from tfdist import callbacks
-from tfdist._compat.calls import is_jit_compiled
 from tfdist._compat.variables import all_variables, unwrap
 from tfdist.errors import IncompatibleFeaturesError
 from tfdist.pipeline import PipelineModel
@@ -50,7 +49,7 @@ def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
 
 def check_evaluation_runs_on_the_devices_of_the_stages():
     model = compiled(PipelineModel(chain(), 2, balance=[2, 2]), jit_compile=True)
-    assert not is_jit_compiled(model)  # XLA has one device
+    assert not model.jit_compile  # XLA has one device
     graph = tf.function(model.call).get_concrete_function(tf.TensorSpec([2, 6])).graph
     assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == ["CPU:0"] * 2 + ["CPU:1"] * 2
 

@@ -1,11 +1,9 @@
 """A failure on one rank ends all of them promptly, with an error that says what failed and where."""
 
-import contextlib
 import os
 import pathlib
 import signal
 import time
-import warnings
 
 import keras
 import numpy as np
@@ -16,7 +14,7 @@ import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tfdist._compat.calls import current_call
-from tfdist.errors import IncompatibleFeaturesError, LaunchError, UnsupportedError
+from tfdist.errors import LaunchError, UnsupportedError
 
 BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 X, Y = np.ones((64, 3), "float32"), np.ones((64, 1), "float32")
@@ -126,15 +124,6 @@ def check_weights_that_differ_in_their_last_number_become_those_of_rank_0():
 @on_ranks(*BOTH)
 def test_refusals_with_two_ranks():
     strategy = tfdist.HierarchicalStrategy()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        compiled = create_model(strategy, jit_compile=True)
-    # Keras 3.16 turns it off itself.
-    refuses = contextlib.nullcontext() if caught else refused(IncompatibleFeaturesError, xla=True, multi_process=True)
-    with refuses:
-        compiled.fit(X, Y, verbose=0)
-    assert all("jit_compile=True" in str(each.message) for each in caught)
-
     tf.random.set_seed(None)
     unseeded = tf.data.Dataset.from_tensor_slices((X, Y)).shuffle(64).batch(8)
     with refused(UnsupportedError, seed=None):

@@ -106,4 +106,3 @@ def _limits(facts: Facts) -> Iterator[Finding]:
     if any(trial.found and trial.found["sums_by"] == "Gloo" for trial in facts.trials):
         what = "Gloo all-reduces 16-bit floats slowly: compression saves bytes, but hardly any time."
         yield Finding("note", what, "tfdist run --launcher mpirun ...")
-    yield Finding("note", "compile(jit_compile=True) is rejected: a step compiled by XLA cannot communicate.", "jit_compile=False")

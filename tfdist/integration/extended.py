@@ -122,7 +122,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         replicas = super()._call_for_each_replica
         if not self._world.has_other_replicas:
             step = functools.partial(replicas, fn, args, kwargs)
-            return run_compiled(step, self.worker_devices, jit) if jit and not tf.executing_eagerly() else step()
+            is_compiled = jit and not tf.executing_eagerly()
+            return run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback) if is_compiled else step()
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs

@@ -5,6 +5,7 @@ import contextlib
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
+from tfdist._compat.calls import current_call
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.base import sum_copies
 from tfdist.comm.tensors import Copies, Gradient, scale
@@ -59,6 +60,11 @@ class StepContext:
         """Logs once for each model how the loss of its custom step was understood."""
         if self.step is not None and self.step.averages and self.group.global_world.rank == 0:
             self._notices.log_loss(self.step.model, decision)
+
+    def log_fallback(self, reason: str) -> None:
+        """Logs once for each model that its step runs without XLA."""
+        if self.group.global_world.rank == 0:
+            self._notices.log_fallback(getattr(current_call(), "model", None), reason)
 
     @property
     def _num_local(self) -> int:

@@ -141,7 +141,7 @@ class StepRunner:
             return run_phases(), notes.get("barrier")
 
         devices = tf.distribute.get_strategy().extended.worker_devices
-        results, barrier = run_compiled(traced, devices, jit, reports=self.group.global_world.rank == 0)
+        results, barrier = run_compiled(traced, devices, jit, self.context.log_fallback)
         if barrier is not None:
             notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
         return results

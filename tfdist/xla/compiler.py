@@ -1,6 +1,5 @@
 """Traces a step, and calls it with all but its collectives compiled by XLA."""
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias, TypeVar
 
@@ -12,19 +11,17 @@ from tensorflow.python.eager.polymorphic_function import atomic_function
 from tensorflow.python.framework import func_graph
 from tensorflow.python.ops import control_flow_ops
 
-from tfdist.cluster.notice import notice
 from tfdist.errors import CompilationError
 from tfdist.xla.placement import PlacedGraph, short_name
 from tfdist.xla.rewriting import rewrite
 from tfdist.xla.scopes import COMPILED
 
-_log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 Jit: TypeAlias = bool | Literal["auto"]
 """Whether to compile a step; "auto" if it may run uncompiled where XLA cannot compile it."""
 
 
-def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, *, reports: bool = True) -> _Result:
+def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, report: Callable[[str], None]) -> _Result:
     """Traces `step`, and calls it in the current graph, compiled.
 
     XLA compiles for one device, and cannot call a backend. So the traced graph is cut at each collective, and each part becomes a
@@ -34,7 +31,7 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
         step: Runs all local replicas.
         devices: Those of the replicas.
         jit: True or "auto".
-        reports: Whether this rank logs a fallback.
+        report: Is told why the step runs uncompiled.
 
     Raises:
         CompilationError: If `jit` is True, and the step has an operation for which XLA has no kernel.
@@ -50,8 +47,8 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
             "compile the model with jit_compile=False.",
             operations=unsupported,
         )
-    if unsupported and reports:
-        notice(_log, "The step is not compiled, since XLA has no kernel for %s.", ", ".join(sorted(unsupported)))
+    if unsupported:
+        report(f"XLA has no kernel for {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}
     outputs = _call(rewrite(placed, functions, compiles=not unsupported), functions, graph)
     for output, traced in zip(outputs, graph.outputs, strict=True):

@@ -1,4 +1,4 @@
-"""Log messages about how a step was analyzed."""
+"""Log messages about how a step was analyzed and compiled."""
 
 import logging
 import weakref
@@ -28,6 +28,10 @@ class Notices:
     def log_loss(self, model: object, decision: str) -> None:
         if self._is_new(model, decision):
             notice(_log, "A loss of %s is %s; its gradients are scaled to those of one process.", type(model).__name__, decision)
+
+    def log_fallback(self, model: object | None, reason: str) -> None:
+        if self._is_new(model, reason):
+            notice(_log, "The step of %s is not compiled: %s.", type(model).__name__, reason)
 
     def _is_new(self, model: object | None, line: str) -> bool:
         logged = self._logged.setdefault(self if model is None else model, set())

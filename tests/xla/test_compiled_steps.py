@@ -1,0 +1,132 @@
+"""Compiled steps give what one process gives without XLA, and their arithmetic is compiled."""
+
+import os
+import signal
+import socket
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.xla.programs import assert_compiled_and_equal, BATCH, dense, expected, LOSS, recording, train, X, Y
+from tfdist._compat.keras_version import KERAS_3
+
+
+def on_two_hosts(**options):
+    """A strategy whose ranks take each other for different hosts."""
+    with mock.patch.object(socket, "gethostname", lambda: f"host-{os.getpid()}"):
+        strategy = tfdist.HierarchicalStrategy(**options)
+    assert strategy.topology.num_hosts == 2
+    return strategy
+
+
+def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):
+    with strategy.scope():
+        model, rng = dense(width), np.random.default_rng(0)
+        model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
+        model.compile(optimizer(), loss=LOSS, jit_compile=jit_compile)
+    model.fit(X[:16], Y[:16], batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return np.concatenate([each.ravel() for each in model.get_weights()])
+
+
+def assert_as_uncompiled(strategy, optimizer=lambda: keras.optimizers.SGD(0.1, 0.9), atol=1e-5, **kwargs):
+    with recording() as traces:
+        compiled = weights_of(strategy, optimizer, True, **kwargs)
+    assert traces.segments()
+    assert "TanhGrad" not in traces.uncompiled()
+    np.testing.assert_allclose(compiled, weights_of(strategy, optimizer, False, **kwargs), atol=atol)
+    return traces
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(1, 2))
+def test_fit_evaluate_and_predict():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_compiled_and_equal(strategy, "clipped Adam", evaluates=True)
+    assert_compiled_and_equal(strategy, "loss scaling")
+
+
+@on_ranks(Layout(2, 1, "horovod"), Layout(2, 2, "tensorflow"))
+def test_custom_steps_branches_and_loops():
+    strategy = tfdist.HierarchicalStrategy()
+    for name in ("two optimizers", "accumulation", "embedding and loop"):
+        assert_compiled_and_equal(strategy, name)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
+    def ends_of_backward(traces):
+        """For each segment of the first trace, whether it has the gradients of the last layer and of the first."""
+        types = [{node.op for node in function.node_def} for function in traces.segments(0).values()]
+        return [("Softmax" in each, "TanhGrad" in each) for each in types if "MatMul" in each]
+
+    one_host = assert_compiled_and_equal(tfdist.HierarchicalStrategy(fusion_bytes=2**15), "large")
+    assert ends_of_backward(one_host) == [(True, True)]
+    if KERAS_3:  # Keras 2 traces once, for any batch size
+        (update,) = (name for name, each in one_host.segments(0).items() if "Sqrt" in {node.op for node in each.node_def})
+        assert len(one_host) == 2
+        assert update in one_host[1], "the short last batch compiles the update again"
+    two_hosts = assert_compiled_and_equal(on_two_hosts(fusion_bytes=2**15), "large")
+    assert ends_of_backward(two_hosts)[:2] == [(True, False), (False, True)]
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_compression_and_sharding():
+    assert_as_uncompiled(on_two_hosts(compression="int8"), width=2048, atol=1e-3)  # a rounding may fall the other way
+    assert_as_uncompiled(tfdist.HierarchicalStrategy(shard_optimizer=True))
+    sparse = assert_as_uncompiled(
+        tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.DGC(0.1, sparsity=0.9, rampup=(), dense_below=1)
+    )
+    assert "TopKV2" not in {node.op for function in sparse.segments().values() for node in function.node_def}
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_methods_that_call_the_host():
+    late = tfdist.sync.BoundedStaleness(1)
+    assert_as_uncompiled(tfdist.HierarchicalStrategy(sync=late))
+    assert_as_uncompiled(tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.KFAC(keras.optimizers.SGD(0.1)), atol=1e-4)
+
+
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(Layout(2, 1, "tensorflow", lost=(1,)))
+def test_a_lost_rank():
+    wanted, strategy = expected("clipped Adam"), tfdist.HierarchicalStrategy()
+    begin = keras.callbacks.CallbackList.on_train_batch_begin
+
+    def die_in_the_second_step(self, batch, logs=None):
+        if batch == 1 and strategy.rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        begin(self, batch, logs)
+
+    with strategy.scope(), recording() as traces:
+        with mock.patch.object(keras.callbacks.CallbackList, "on_train_batch_begin", die_in_the_second_step):
+            found = train("clipped Adam", True)
+    assert strategy.size == 1
+    assert "TanhGrad" not in traces.uncompiled()
+    assert traces.segments()
+    for one, other in zip(found, wanted, strict=True):
+        np.testing.assert_allclose(one, other, atol=1e-5)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_compiled_function_in_a_custom_loop():
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        weight, optimizer = tf.Variable(tf.ones([6, 6])), keras.optimizers.SGD(0.1)
+
+    @tf.function(jit_compile=True)
+    def step(x):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(tf.tanh(x @ weight)) / BATCH
+        optimizer.apply_gradients([(tape.gradient(loss, weight), weight)])
+
+    (batch,) = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensors(X[:BATCH]))
+    with recording() as traces:
+        strategy.run(step, (batch,))
+    gradient = X[:BATCH].T @ (1 - np.tanh(X[:BATCH] @ np.ones((6, 6))) ** 2) / BATCH
+    np.testing.assert_allclose(weight.numpy(), 1 - 0.1 * gradient, atol=1e-5)
+    assert traces.segments()
+    assert "MatMul" not in traces.uncompiled()

@@ -1,0 +1,78 @@
+"""What `jit_compile` resolves to, and what happens where XLA cannot compile a step."""
+
+import logging
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
+from tfdist.errors import CompilationError
+from tfdist.integration.fit import jit_compile
+
+if keras.__version__ < "3":
+    pytest.skip("Keras 2 has no 'auto', and compiles a single replica itself", allow_module_level=True)
+
+
+class CallsPython(keras.layers.Layer):
+    def call(self, x):
+        return x * tf.numpy_function(lambda: np.float32(2), [], tf.float32)
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+@pytest.fixture
+def strategy():
+    return tfdist.HierarchicalStrategy(["CPU:0"])
+
+
+@pytest.fixture
+def gpu(monkeypatch):
+    monkeypatch.setattr(jit_compile, "has_accelerator", lambda: True)
+
+
+def calling_python(strategy, **options):
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(3, "softmax", kernel_initializer="ones")])
+        model.compile("sgd", LOSS, **options)
+    return model
+
+
+def test_one_replica(strategy):
+    assert_compiled_and_equal(strategy, "clipped Adam", evaluates=True)
+
+
+def test_auto_is_off_without_an_accelerator(strategy):
+    assert calling_python(strategy).jit_compile is False
+
+
+def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
+    with strategy.scope():
+        model, other = dense(), dense()
+        other.layers[1].supports_jit = False
+        for each in (model, other):
+            each.compile("sgd", LOSS)
+    assert (model.jit_compile, other.jit_compile) == (True, False)
+    with recording() as traces:
+        model.train_on_batch(X, Y)
+    assert traces.segments()
+
+
+def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
+    model, plain = calling_python(strategy), calling_python(strategy, jit_compile=False)
+    with caplog.at_level(logging.INFO, "tfdist"), recording() as traces:
+        model.fit(X, Y, batch_size=8, shuffle=False, verbose=0)
+    plain.fit(X, Y, batch_size=8, shuffle=False, verbose=0)
+    assert not traces.segments()
+    assert len([record for record in caplog.records if "PyFunc" in record.getMessage()]) == 1
+    np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-6)
+
+
+def test_true_names_what_cannot_be_compiled(strategy):
+    model = calling_python(strategy, jit_compile=True)
+    with pytest.raises(CompilationError) as caught:
+        model.fit(X, Y, verbose=0)
+    assert list(caught.value.received["operations"]) == ["PyFunc"]
