@@ -32,7 +32,8 @@ def test_the_first_bucket_is_sent_before_the_rest_of_the_backward_pass():
     late_layers, boundary, first_send = Node([], "GPU:0"), Node([0], None), Node([0], None)
     early_layers, second_bucket, second_send = Node([0], "GPU:0"), Node([3, 1], "GPU:0"), Node([4], None)
     update = Node([2, 5], "GPU:0")
-    assert plan_segments([late_layers, boundary, first_send, early_layers, second_bucket, second_send, update]) == [
+    nodes = [late_layers, boundary, first_send, early_layers, second_bucket, second_send, update]
+    assert plan_segments(nodes) == [
         [0],
         [3, 4],
         [6],

@@ -18,7 +18,7 @@ from tfdist._compat.keras_version import KERAS_3
 
 def on_two_hosts(**options):
     """A strategy whose ranks take each other for different hosts."""
-    with mock.patch.object(socket, "gethostname", lambda: f"host-{os.getpid()}"):
+    with mock.patch.object(socket, "gethostname", return_value=f"host-{os.getpid()}"):
         strategy = tfdist.HierarchicalStrategy(**options)
     assert strategy.topology.num_hosts == 2
     return strategy
@@ -87,7 +87,7 @@ def test_compression_and_sharding():
 def test_methods_that_call_the_host():
     late = tfdist.sync.BoundedStaleness(1)
     assert_as_uncompiled(tfdist.HierarchicalStrategy(sync=late))
-    assert_as_uncompiled(tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.KFAC(keras.optimizers.SGD(0.1)), atol=1e-4)
+    assert_as_uncompiled(tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.KFAC(0.1), atol=1e-4)
 
 
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
