@@ -1,6 +1,7 @@
 """Small programs that train with and without XLA, and a record of what was compiled."""
 
 import contextlib
+import gc
 from unittest import mock
 
 import keras
@@ -91,7 +92,8 @@ def train(name, jit_compile, *, evaluates=False, **kwargs):
     rng = np.random.default_rng(0)
     model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
     model.compile(optimizer, loss=LOSS, metrics=["accuracy"] if evaluates else None, jit_compile=jit_compile, **kwargs)
-    history = model.fit(x, Y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0).history
+    collect = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: gc.collect())  # the step must own all that it calls
+    history = model.fit(x, Y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=[collect]).history
     found = [*model.get_weights(), *(history[key] for key in sorted(history))]
     if evaluates:
         found += [model.evaluate(x, Y, batch_size=BATCH, verbose=0), model.predict(x, batch_size=BATCH, verbose=0)]

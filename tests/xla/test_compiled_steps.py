@@ -61,7 +61,7 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
     def ends_of_backward(traces):
         """For each segment of the first trace, whether it has the gradients of the last layer and of the first."""
         types = [{node.op for node in function.node_def} for function in traces.segments(0).values()]
-        return [("Softmax" in each, "TanhGrad" in each) for each in types if "MatMul" in each]
+        return [("SparseSoftmaxCrossEntropyWithLogits" in each, "TanhGrad" in each) for each in types if "MatMul" in each]
 
     one_host = assert_compiled_and_equal(tfdist.HierarchicalStrategy(fusion_bytes=2**15), "large")
     assert ends_of_backward(one_host) == [(True, True)]

@@ -18,7 +18,7 @@ if keras.__version__ < "3":
 
 class CallsPython(keras.layers.Layer):
     def call(self, x):
-        return x * tf.numpy_function(lambda: np.float32(2), [], tf.float32)
+        return x * tf.reshape(tf.numpy_function(lambda: np.float32(2), [], tf.float32), [])
 
     def compute_output_shape(self, shape):
         return shape

@@ -7,6 +7,7 @@ import re
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist.xla.scopes import outside_xla
 
 
 def unwrap(variable: tf.Variable) -> tf.Variable:
@@ -39,7 +40,8 @@ def fill(copy: tf.Variable, value: object) -> None:
     value = tf.convert_to_tensor(value, copy.dtype)
     if not tf.executing_eagerly():
         value = hide_batch_size(value)
-    tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
+    with outside_xla():  # it cannot change the shape of a variable
+        tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
 
 
 def hide_batch_size(tensor: tf.Tensor) -> tf.Tensor:

@@ -87,7 +87,10 @@ def _call(main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph
     for name, definition in functions.items():
         if not context.context().has_function(name):
             context.context().add_function_def(definition)
-        graph._add_function_recursive(atomic_function.AtomicFunction(name, context.context(), function_type.FunctionType([])))
+        # The traced graph owns the Python functions that operations call.
+        source = traced if definition is main else None
+        function = atomic_function.AtomicFunction(name, context.context(), function_type.FunctionType([]), cached_graph=source)
+        graph._add_function_recursive(function)
     dtypes = [tensor.dtype for tensor in traced.outputs]
     attributes = {
         "f": tf.compat.v1.AttrValue(func=tf.compat.v1.NameAttrList(name=main.signature.name)),

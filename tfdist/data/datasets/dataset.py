@@ -103,10 +103,9 @@ class RankDataset(input_lib.DistributedDataset):
             dataset = source.dataset  # federated clients change from round to round
             if tf.executing_eagerly():
                 catch_up(dataset)
-            inner = iter(dataset)
-        iterator = RankIterator(inner, self._strategy, source.elements, source.padding)
+            iterator = RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
         if tf.executing_eagerly():
-            weakref.finalize(iterator, _drop, [inner]).atexit = False
+            weakref.finalize(iterator, _drop, vars(iterator)).atexit = False
         return iterator
 
     @property
@@ -164,12 +163,12 @@ class _TracedInput(BatchSource):
         raise UsageError("Call `skip` on a distributed dataset before passing it to a `tf.function`.", steps=steps)
 
 
-def _drop(last_reference: list[tf.data.Iterator]) -> None:
-    """Destroys an iterator in a thread of its own, and waits for that only as long as it normally takes.
+def _drop(attributes: dict[str, object]) -> None:
+    """Destroys what a dead iterator held in a thread of its own, and waits for that only as long as it normally takes.
 
     tf.data's autotuner may miss the signal to end: it checks for cancellation before that is recorded, and sleeps on. The thread
     that drops the iterator, as Keras does after each epoch, then waits for seconds (TensorFlow 2.22), and all ranks with it.
     """
-    thread = threading.Thread(target=last_reference.clear, name="tfdist-drop-iterator")
+    thread = threading.Thread(target=attributes.clear, name="tfdist-drop-iterator")
     thread.start()
     thread.join(_DROP_S)
