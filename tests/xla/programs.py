@@ -81,6 +81,7 @@ PROGRAMS = {
     "loss scaling": lambda: (dense(), tfdist.mixed_precision.LossScaleOptimizer(ours.LARS(0.5)), X),
     "accumulation": lambda: (dense(), ours.GradientAccumulation(SGD(0.1), 2), X),
     "embedding and loop": lambda: (recurrent(), SGD(0.1), TOKENS),
+    "scaled embedding": lambda: (recurrent(), tfdist.mixed_precision.LossScaleOptimizer(SGD(0.1)), TOKENS),
     "large": lambda: (dense(2048), keras.optimizers.Adam(0.001, epsilon=1e-3), X),
 }
 

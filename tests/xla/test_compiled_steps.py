@@ -14,6 +14,7 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.xla.programs import assert_compiled_and_equal, BATCH, dense, expected, LOSS, recording, train, X, Y
 from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.variables import copies, unwrap
 
 
 def on_two_hosts(**options):
@@ -47,6 +48,23 @@ def test_fit_evaluate_and_predict():
     strategy = tfdist.HierarchicalStrategy()
     assert_compiled_and_equal(strategy, "clipped Adam", evaluates=True)
     assert_compiled_and_equal(strategy, "loss scaling")
+
+
+class NoisySGD(tfdist.optimizers.LARS):
+    def update(self, gradient, variable, learning_rate):
+        variable.assign_sub(learning_rate * (gradient + tf.random.normal(variable.shape, seed=1)))
+
+
+@on_ranks(Layout(1, 2))
+def test_devices_keep_equal_weights():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_compiled_and_equal(strategy, "scaled embedding")  # its branch spans the devices, and takes slices
+    with strategy.scope():
+        model = dense()
+        model.compile(NoisySGD(0.1), loss=LOSS, jit_compile=True)
+    model.fit(X[:BATCH], Y[:BATCH], verbose=0)
+    for weight in model.weights:
+        np.testing.assert_array_equal(*copies(unwrap(weight)))
 
 
 @on_ranks(Layout(2, 1, "horovod"), Layout(2, 2, "tensorflow"))

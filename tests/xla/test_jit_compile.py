@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
 from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
@@ -42,7 +43,7 @@ def calling_python(strategy, **options):
 
 
 def test_one_replica(strategy):
-    assert_compiled_and_equal(strategy, "clipped Adam", evaluates=True)
+    assert_compiled_and_equal(strategy, "loss scaling", evaluates=True)
 
 
 def test_auto_is_off_without_an_accelerator(strategy):
@@ -76,3 +77,47 @@ def test_true_names_what_cannot_be_compiled(strategy):
     with pytest.raises(CompilationError) as caught:
         model.fit(X, Y, verbose=0)
     assert list(caught.value.received["operations"]) == ["PyFunc"]
+
+
+class Loops(keras.layers.Layer):
+    def call(self, x):
+        return tf.while_loop(lambda h: tf.reduce_max(h) > 0.1, lambda h: (tf.tanh(h) / 2,), (x,))[0]
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def test_auto_falls_back_from_an_unbounded_loop_and_stays_auto_when_saved(strategy, gpu, tmp_path):
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(3), Loops(), keras.layers.Softmax()])
+        model.compile("sgd", LOSS)
+        model.save(tmp_path / "model.keras")
+        loaded = keras.models.load_model(tmp_path / "model.keras", {"Loops": Loops})
+    with recording() as traces:
+        assert np.isfinite(loaded.train_on_batch(X, Y))
+    assert len(traces) == 1
+    assert not traces.segments()
+
+
+def test_shapes_that_depend_on_values_stay_out_of_segments(strategy):
+    def masked(y_true, y_pred):
+        return tf.reduce_mean(tf.square(tf.boolean_mask(y_pred, y_pred[:, 0] > 0.3)))
+
+    with strategy.scope():
+        model = dense()
+        model.compile("sgd", masked, jit_compile=True)
+    with recording() as traces:
+        model.train_on_batch(X, Y)
+    assert {"Where", "GatherV2"} <= traces.uncompiled()
+    assert "TanhGrad" not in traces.uncompiled()
+
+
+def test_a_failure_of_the_compiler_names_the_remedy(strategy):
+    def of_computed_shape(y_true, y_pred):
+        return tf.reduce_sum(y_pred * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1)
+
+    with strategy.scope():
+        model = dense()
+        model.compile("sgd", of_computed_shape, jit_compile=True)
+    with refused(CompilationError, error="InvalidArgumentError"):
+        model.train_on_batch(X, Y)

@@ -28,6 +28,7 @@ from tfdist.step.conditions import patch_cond
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
 from tfdist.xla.compiler import Jit, run_compiled
+from tfdist.xla.scopes import is_compiled
 
 
 class HierarchicalExtended(mirrored_strategy.MirroredExtended):
@@ -122,8 +123,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         replicas = super()._call_for_each_replica
         if not self._world.has_other_replicas:
             step = functools.partial(replicas, fn, args, kwargs)
-            is_compiled = jit and not tf.executing_eagerly()
-            return run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback) if is_compiled else step()
+            compiles = jit and not tf.executing_eagerly() and not is_compiled()  # an optimizer may call the replica again
+            return run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback) if compiles else step()
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs

@@ -12,7 +12,7 @@ from tensorflow.python.framework import func_graph
 from tensorflow.python.ops import control_flow_ops
 
 from tfdist.errors import CompilationError
-from tfdist.xla.placement import PlacedGraph, short_name
+from tfdist.xla.placement import Input, PlacedGraph, short_name
 from tfdist.xla.rewriting import rewrite
 from tfdist.xla.scopes import COMPILED
 
@@ -34,21 +34,21 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
         report: Is told why the step runs uncompiled.
 
     Raises:
-        CompilationError: If `jit` is True, and the step has an operation for which XLA has no kernel.
+        CompilationError: If `jit` is True, and the step has an operation that XLA cannot compile.
     """
     graph = _trace(step)
     replicas = [name for name in map(short_name, devices) if name]
     captured = graph.external_captures
-    placed = PlacedGraph(graph, [_device_of(tensor) for tensor in captured], replicas, replicas[0])
-    unsupported = {each.op.type: each.op.name for each in reversed(placed.walk()) if each.is_unsupported}
+    placed = PlacedGraph(graph, [Input(_device_of(tensor)) for tensor in captured], replicas, replicas[0])
+    unsupported = {op.type: op.name for op in placed.unsupported()}
     if unsupported and jit is True:
         raise CompilationError(
-            "XLA cannot compile some operations of the step. Move them into the dataset, as for strings or Python functions, or "
-            "compile the model with jit_compile=False.",
+            "XLA cannot compile some operations of the step. Move strings and Python functions into the dataset, give loops "
+            "`maximum_iterations`, or compile the model with jit_compile=False.",
             operations=unsupported,
         )
     if unsupported:
-        report(f"XLA has no kernel for {', '.join(sorted(unsupported))}")
+        report(f"XLA cannot compile {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}
     outputs = _call(rewrite(placed, functions, compiles=not unsupported), functions, graph)
     for output, traced in zip(outputs, graph.outputs, strict=True):

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import tensorflow as tf
 from tensorflow.python.framework import kernels
@@ -15,8 +16,17 @@ _FUNCTION_ATTRIBUTES: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("Case", "StatelessCase"), ("branches",)),
     **dict.fromkeys(("While", "StatelessWhile"), ("cond", "body")),
 }
-Devices = Sequence[str | None]
-"""The device of each input of a graph, if it is a variable."""
+# The shapes of their results depend on values.
+_DYNAMIC = frozenset(("DynamicPartition", "ListDiff", "Unique", "UniqueV2", "UniqueWithCounts", "UniqueWithCountsV2", "Where"))
+_SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
+"""The input that alone decides on the number of rows of the result."""
+
+
+class Input(NamedTuple):
+    """What is known of an input of a graph: its device if it is a variable, and whether its shape varies from step to step."""
+
+    device: str | None
+    is_dynamic: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -28,7 +38,8 @@ class Placed:
         device: Where it runs, as "GPU:0"; None if anywhere.
         reason: Why it runs outside of XLA; None if it is compiled.
         bodies: The placed functions that it calls, by name.
-        is_unsupported: Whether it is the user's, and XLA has no kernel for it.
+        is_cut: Whether these are compiled in segments of their own.
+        is_unsupported: Whether it is the user's, and XLA cannot compile it.
     """
 
     op: tf.Operation
@@ -36,6 +47,7 @@ class Placed:
     device: str | None
     reason: Outside | None
     bodies: dict[str, "PlacedGraph"] = dataclasses.field(default_factory=dict)
+    is_cut: bool = False
     is_unsupported: bool = False
 
 
@@ -44,39 +56,42 @@ class PlacedGraph:
 
     Args:
         graph: The graph.
-        variables: The devices of its inputs.
+        inputs: One for each of its inputs.
         replicas: The devices of the replicas; what is on others is not compiled.
         default: The device of an operation that neither names one nor follows an input.
     """
 
-    def __init__(self, graph: tf.Graph, variables: Devices, replicas: Sequence[str], default: str) -> None:
+    def __init__(self, graph: tf.Graph, inputs: Sequence[Input], replicas: Sequence[str], default: str) -> None:
         self.graph, self._replicas, self._default = graph, replicas, default
-        self._variables = {tensor.name: device for tensor, device in zip(graph.inputs, variables, strict=True)}
-        self._dynamic: set[str] = set()
+        self._variables = {tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)}
+        self._dynamic = {tensor.name for tensor, given in zip(graph.inputs, inputs, strict=True) if given.is_dynamic}
         self.operations: dict[tf.Operation, Placed] = {}
         for op in _needed(graph):
             self.operations[op] = self._place(op)
 
-    def walk(self) -> list[Placed]:
-        """Its operations, and those of the functions that they call."""
-        own = list(self.operations.values())
-        return own + [inner for placed in own for body in placed.bodies.values() for inner in body.walk()]
+    def unsupported(self) -> list[tf.Operation]:
+        """The user's operations that XLA cannot compile, also in the functions that it calls."""
+        bodies = [body for placed in self.operations.values() if placed.is_cut for body in placed.bodies.values()]
+        own = [placed.op for placed in self.operations.values() if placed.is_unsupported]
+        return own + [op for body in bodies for op in body.unsupported()]
 
     def _place(self, op: tf.Operation) -> Placed:
         node = op.node_def
         placed = Placed(op, node, self._device_of(op), reason_of(node))
-        if any(tensor.name in self._dynamic for tensor in op.inputs):
+        self._variables.update((output.name, placed.device) for output in op.outputs if output.dtype == tf.resource)
+        placed.bodies = self._place_bodies(placed)
+        if placed.reason is None:
+            # A call, branch or loop is compiled as a whole if all in it can be, on its device.
+            inner = [each for body in placed.bodies.values() for each in body.operations.values()]
+            placed.is_cut = any(each.reason is not None or each.device not in (None, placed.device) for each in inner)
+        if placed.reason is Outside.DYNAMIC or op.type in _DYNAMIC or any(tensor.name in self._dynamic for tensor in op.inputs):
             placed.reason = Outside.DYNAMIC
-        if placed.reason is Outside.DYNAMIC:  # integers may be sizes
-            self._dynamic.update(each.name for each in op.outputs if each.dtype.is_integer or not each.shape.is_fully_defined())
-        for output in op.outputs:
-            if output.dtype == tf.resource:
-                self._variables[output.name] = placed.device
+            if op.type not in _SHAPE_INPUTS or op.inputs[_SHAPE_INPUTS[op.type]].name in self._dynamic:  # integers may be sizes
+                self._dynamic.update(each.name for each in op.outputs if each.dtype.is_integer or not each.shape.is_fully_defined())
         if placed.reason is None and op.type != "Const":
-            self._place_bodies(placed)
-            is_foreign = placed.device not in (None, *self._replicas)
-            placed.is_unsupported = not placed.bodies and not is_foreign and not _has_kernel(op, node, self._default)
-            if placed.is_unsupported or is_foreign or self._crosses_devices(placed):
+            is_foreign = placed.device not in self._replicas
+            placed.is_unsupported = not placed.bodies and not is_foreign and not _can_compile(op, node, self._default)
+            if placed.is_cut or placed.is_unsupported or is_foreign or _is_noise(op) or self._crosses_devices(placed):
                 placed.reason = Outside.HOST
         return placed
 
@@ -86,23 +101,17 @@ class PlacedGraph:
         variables = [self._variables.get(tensor.name) for tensor in op.inputs if tensor.dtype == tf.resource]
         sources = [self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations]
         followed = [source.device for source in sources if source.device in self._replicas]
-        own = [short_name(op.device)] if _functions_of(op) else []  # a function may use the variables of several devices
+        own = [short_name(op.device)] if op.type in _FUNCTION_ATTRIBUTES else []  # it may use the variables of several devices
         return next(filter(None, [*own, *variables, short_name(op.device), *followed]), self._default)
 
-    def _place_bodies(self, placed: Placed) -> None:
-        """A call, branch or loop is compiled as a whole if all in it can be, on its device; else its functions are cut too."""
-        op = placed.op
+    def _place_bodies(self, placed: Placed) -> dict[str, "PlacedGraph"]:
+        op, bodies = placed.op, {}
         for name in _functions_of(op):
             graph = op.graph._get_function(name).graph
             arguments = op.inputs[len(op.inputs) - len(graph.inputs) :]
-            if len(arguments) != len(graph.inputs):  # the function of a dataset
-                return placed.bodies.clear()
-            variables = [self._variables.get(tensor.name) for tensor in arguments]
-            placed.bodies[name] = PlacedGraph(graph, variables, self._replicas, placed.device or self._default)
-        inner = [each for body in placed.bodies.values() for each in body.operations.values()]
-        if any(each.reason is not None or each.device not in (None, placed.device) for each in inner):
-            placed.reason = Outside.HOST
-        return None
+            inputs = [Input(self._variables.get(tensor.name), tensor.name in self._dynamic) for tensor in arguments]
+            bodies[name] = PlacedGraph(graph, inputs, self._replicas, placed.device or self._default)
+        return bodies
 
     def _crosses_devices(self, placed: Placed) -> bool:
         """Whether it takes an array from another device, as the sum of the replicas' gradients does.
@@ -111,6 +120,12 @@ class PlacedGraph:
         """
         sources = [self.operations.get(tensor.op) for tensor in placed.op.inputs if tensor.shape.rank != 0]
         return any(source.reason is None and source.device not in (None, placed.device) for source in sources if source)
+
+
+def _is_noise(op: tf.Operation) -> bool:
+    """Whether it draws random numbers in a fixed shape. XLA ignores seeds, so noise on weights would differ between replicas."""
+    is_random = op.op_def.is_stateful and ("Random" in op.type or "TruncatedNormal" in op.type)
+    return is_random and all(tensor.op.type == "Const" for tensor in op.inputs)
 
 
 @functools.cache
@@ -141,9 +156,11 @@ def _functions_of(op: tf.Operation) -> list[str]:
     return [each.name for value in values for each in (value if isinstance(value, list) else [value])]
 
 
-def _has_kernel(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
+def _can_compile(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
     if op.type == "Assert":  # takes strings, and is dropped as in one process
         return True
+    if op.type == "EmptyTensorList" and tf.get_static_value(op.inputs[1]) == -1:  # of a loop without `maximum_iterations`
+        return False
     if any(tensor.dtype == tf.string for tensor in (*op.inputs, *op.outputs)):
         return False
     return any(

@@ -10,8 +10,8 @@ from tfdist.plans.segments import Node, plan_segments
 from tfdist.xla.placement import Placed, PlacedGraph
 from tfdist.xla.scopes import Outside
 
-_MIN_WORK, _WORK_OF_MATRIX = 12, 4
-"""A segment of fewer operations on scalars, or on matrices, takes longer to launch than to run as it is."""
+_MIN_OPERATIONS = 12
+"""A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 _MUST_COMPILE = "_XlaMustCompile"
 Segment = list[Placed]
@@ -20,11 +20,11 @@ Segment = list[Placed]
 def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: bool = True) -> FunctionDef:
     """A function that computes what a graph does, by compiled segments; it and those that it calls are added to `functions`."""
     segments = _find_segments(graph) if compiles else []
-    for placed in graph.operations.values():
-        if compiles and placed.reason is Outside.HOST and placed.bodies:
-            _rewrite_bodies(placed, functions)
     inside = {placed.op for segment in segments for placed in segment}
     rest = [placed for placed in graph.operations.values() if placed.op not in inside and placed.op.type != "Const"]
+    for placed in rest:
+        if placed.is_cut or (placed.bodies and _MUST_COMPILE not in placed.node.attr):
+            _rewrite_bodies(placed, functions, compiles=compiles and placed.is_cut)
     outputs, effects = graph.graph.outputs, set(graph.graph.control_outputs)
     outer = _Function(graph, graph.graph.inputs, rest)
     used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
@@ -73,7 +73,7 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
         segments = plan()
     shared = {tensor.op for segment in segments for tensor in _inputs_of(segment)}
     segments = [_without_shared_reads(segment, shared) for segment in segments]
-    return [segment for segment in segments if _work(segment) >= _MIN_WORK]
+    return [segment for segment in segments if _is_worth_compiling(segment)]
 
 
 def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:
@@ -86,18 +86,20 @@ def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segmen
     return [placed for placed in segment if not is_shared_read(placed.op)]
 
 
-def _work(operations: Iterable[Placed]) -> int:
-    bodies = [body.operations.values() for placed in operations for body in placed.bodies.values()]
-    ranks = [[each.shape.rank for each in placed.op.outputs] for placed in operations if placed.op.type not in _FREE]
-    return sum(1 if set(each) <= {0, 1} else _WORK_OF_MATRIX for each in ranks) + sum(map(_work, bodies))
+def _is_worth_compiling(segment: Segment) -> bool:
+    work = [placed for placed in segment if placed.op.type not in _FREE]
+    has_matrices = any(each.shape.rank not in (0, 1) for placed in work for each in placed.op.outputs)
+    return len(work) >= _MIN_OPERATIONS or has_matrices or any(placed.bodies for placed in work)
 
 
-def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef]) -> None:
-    names = {name: rewrite(body, functions).signature.name for name, body in placed.bodies.items()}
+def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef], *, compiles: bool) -> None:
+    names = {name: rewrite(body, functions, compiles=compiles).signature.name for name, body in placed.bodies.items()}
     for value in placed.node.attr.values():
         for function in [value.func] if value.HasField("func") else value.list.func:
             function.name = names[function.name]
     placed.node.attr.pop(_MUST_COMPILE, None)
+    if "Call" not in placed.op.type:
+        placed.node.attr["_lower_using_switch_merge"].b = True  # as outside of XLA's context: else it runs on one device
 
 
 def _unique(tensors: Iterable[tf.Tensor]) -> list[tf.Tensor]:
@@ -181,8 +183,6 @@ class _Function:
             node.input[:] = [*map(self._refer_to, placed.op.inputs), *controls]
             for name in ("_class", "_gradient_op_type"):  # refer to other nodes, or differ between traces
                 node.attr.pop(name, None)
-            if not compiles and placed.bodies and "Call" not in node.op:
-                node.attr["_lower_using_switch_merge"].b = True  # as outside of XLA: else it runs on one device
         waited_for = {op for placed in self._graph.operations.values() for op in placed.op.control_inputs} if compiles else set()
         for name in sorted({self.names[op] for op in (*effects, *waited_for) if op in self.names and op.type != "Const"}):
             signature.control_output.append(f"effect_{len(signature.control_output)}")

@@ -48,9 +48,12 @@ def patch_jit_compile(patch: Patch) -> None:
     def compile_and_note(self: keras.Model, *args: object, **kwargs: object) -> None:
         compile_model(self, *args, **kwargs)  # sets what "auto" resolves to, as it would the user's True
         given = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
-        vars(self)["tfdist_jit_is_auto"] = given.get("jit_compile", "auto") == "auto"
+        if is_ours(self.distribute_strategy) and given.get("jit_compile", "auto") == "auto" and self.jit_compile:
+            vars(self)["tfdist_jit_is_auto"] = True
+            self._compile_config.config["jit_compile"] = "auto"  # so that it may still fall back after it is saved and loaded
 
-    patch.set(keras.Model, "compile", compile_and_note)
+    # Keras does not compile a loaded model whose class has another `compile` than the one that defines it.
+    patch.set(next(cls for cls in keras.Model.__mro__ if "compile" in vars(cls)), "compile", compile_and_note)
     patch.set(keras.Model, "_resolve_auto_jit_compile", resolve_auto)
     patch.set(keras.Model, "jit_compile", setting.setter(set_jit_compile))
     for kind in ("train", "test", "predict"):

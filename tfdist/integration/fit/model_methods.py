@@ -14,6 +14,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
+from tfdist.errors import CompilationError
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.step.runner import runner_of
@@ -77,7 +78,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
 
 @contextlib.contextmanager
 def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
-    """Recovers a mismatch of ranks from TensorFlow's error, and says which batch could not be read."""
+    """Recovers a mismatch of ranks from TensorFlow's error, and says what failed to compile, or which batch to read."""
     try:
         yield
     except tf.errors.OpError as error:
@@ -86,6 +87,9 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
         runner = runner_of(strategy)
         if mismatch := runner.group.mismatch_in(error.message):
             raise mismatch.with_traceback(None) from None
+        if "tfdist_segment" in error.message and ("tf2xla" in error.message or "XLA" in error.message):
+            message = "XLA has failed to compile the step; the error above says why. Compile the model with jit_compile=False."
+            raise CompilationError(message, error=type(error).__name__) from error
         if not reads_data(error.message):
             raise
         raise type(error)(error.node_def, error.op, runner.inputs.explain_failure(error.message)) from error
