@@ -105,7 +105,7 @@ class RankDataset(input_lib.DistributedDataset):
                 catch_up(dataset)
             iterator = RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
         if tf.executing_eagerly():
-            weakref.finalize(iterator, _drop, vars(iterator)).atexit = False
+            weakref.finalize(iterator, _drop, iterator.__dict__).atexit = False
         return iterator
 
     @property
