@@ -120,4 +120,4 @@ def test_no_false_findings(changes, unexpected):
 
 def test_the_worst_comes_first():
     found = find(facts(packages=without("horovod"), shared_bytes=0, name_resolves=False, **trials(MPI)))
-    assert [finding.level for finding in found] == ["failure", "warning", "note", "note"]
+    assert [finding.level for finding in found] == ["failure", "warning", "note"]
