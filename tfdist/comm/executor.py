@@ -22,7 +22,7 @@ from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, host_variable
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
-from tfdist.xla.scopes import end_segment, is_compiled, outside_xla
+from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
 
 _Result = TypeVar("_Result")
 # A smaller message is bound by latency, not by bandwidth.
@@ -181,7 +181,7 @@ class Executor:
         firsts = [copies[0] for copies in on_wire]
         buckets = plan([_size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
         if self.overlaps and is_compiled():
-            _in_segments(on_wire, buckets)
+            cut_after_buckets(on_wire, buckets)
         found = self._run([steps(number, indices, [on_wire[index] for index in indices]) for number, indices in enumerate(buckets)])
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
@@ -267,22 +267,9 @@ def create_local_executor() -> Executor:
     return Executor(backend, Coordinator(control), 0, reducer, reducer)
 
 
-def _in_segments(values: list[Copies], buckets: list[list[int]]) -> None:
-    """Has the backward pass compiled in one segment for each bucket: a compiled function hands over all of its results at once."""
-    for earlier, later in itertools.pairwise(buckets):
-        with tf.control_dependencies([end_segment([copy for index in earlier for copy in values[index]])]):
-            for index in later:
-                values[index] = list(map(_identity, values[index]))
-
-
 def _cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     with tf.device(tensor.device):
         return tf.cast(tensor, dtype)
-
-
-def _identity(tensor: tf.Tensor) -> tf.Tensor:
-    with tf.device(tensor.device):
-        return tf.identity(tensor)
 
 
 def _distinct(number: int) -> contextlib.AbstractContextManager[None]:

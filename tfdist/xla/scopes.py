@@ -2,6 +2,7 @@
 
 import contextlib
 import enum
+import itertools
 from collections.abc import Sequence
 
 import tensorflow as tf
@@ -44,7 +45,20 @@ def reason_of(node: tf.compat.v1.NodeDef) -> Outside | None:
     return Outside(node.attr[_ATTRIBUTE].i) if _ATTRIBUTE in node.attr else None
 
 
-def end_segment(tensors: Sequence[tf.Tensor]) -> tf.Operation:
+def _end_segment(tensors: Sequence[tf.Tensor]) -> tf.Operation:
     """An operation that follows some tensors; whatever depends on it is compiled into a later segment."""
     with outside_xla(Outside.BOUNDARY), tf.control_dependencies(list(tensors)):
         return tf.no_op("tfdist_end_segment")
+
+
+def cut_after_buckets(values: list[list[tf.Tensor]], buckets: list[list[int]]) -> None:
+    """Has the backward pass compiled in one segment for each bucket: a compiled function hands over all of its results at once."""
+    for earlier, later in itertools.pairwise(buckets):
+        with tf.control_dependencies([_end_segment([copy for index in earlier for copy in values[index]])]):
+            for index in later:
+                values[index] = list(map(_identity, values[index]))
+
+
+def _identity(tensor: tf.Tensor) -> tf.Tensor:
+    with tf.device(tensor.device):
+        return tf.identity(tensor)
