@@ -1,4 +1,5 @@
 import base64
+import gc
 import logging
 import math
 import os
@@ -175,7 +176,7 @@ def test_parts_of_a_step():
 
 class SlowStep(keras.callbacks.Callback):
     def on_train_batch_end(self, batch, logs=None):
-        time.sleep(0.03)
+        time.sleep(0.06)
 
 
 def fit_batches(strategy, data, callbacks, **kwargs):
@@ -202,6 +203,7 @@ def test_slow_input_is_reported():
     assert re.match(r"Training waits for its input: \d\d% of a step in epoch 1\.", lines[0])
     assert input_advice(last) in pathlib.Path("slow", "report.html").read_text()
     # Batches to validate on are no part of a step.
+    gc.disable()  # a full collection after tracing takes 0.1 s, which would count as input if it began in a read
     report = TrainingReport("fast")
     fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)  # a call of Python takes 2 ms
     fit_batches(HierarchicalStrategy(), fast, [SlowStep(), report], validation_data=slow_batches(0.05))

@@ -49,7 +49,7 @@ def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
 
 def check_evaluation_runs_on_the_devices_of_the_stages():
     model = compiled(PipelineModel(chain(), 2, balance=[2, 2]), jit_compile=True)
-    assert not model.jit_compile  # XLA has one device
+    assert model.get_compile_config()["jit_compile"] is True
     graph = tf.function(model.call).get_concrete_function(tf.TensorSpec([2, 6])).graph
     assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == ["CPU:0"] * 2 + ["CPU:1"] * 2
 

@@ -1,6 +1,7 @@
 """What `jit_compile` resolves to, and what happens where XLA cannot compile a step."""
 
 import logging
+from unittest import mock
 
 import keras
 import numpy as np
@@ -9,9 +10,13 @@ import tensorflow as tf
 
 import tfdist
 from tests.errors import refused
+from tests.harness import Layout, on_ranks
 from tests.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
 from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
+from tfdist.step.runner import StepRunner
+from tfdist.xla.compiler import is_compiler_failure
+from tfdist.xla.scopes import outside_xla
 
 if keras.__version__ < "3":
     pytest.skip("Keras 2 has no 'auto', and compiles a single replica itself", allow_module_level=True)
@@ -112,12 +117,48 @@ def test_shapes_that_depend_on_values_stay_out_of_segments(strategy):
     assert "TanhGrad" not in traces.uncompiled()
 
 
-def test_a_failure_of_the_compiler_names_the_remedy(strategy):
-    def of_computed_shape(y_true, y_pred):
-        return tf.reduce_sum(y_pred * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1)
+def of_computed_shape(y_true, y_pred):
+    return tf.reduce_sum(tf.square(y_pred) * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1)
 
+
+def test_a_failure_of_the_compiler_names_the_remedy(strategy):
     with strategy.scope():
         model = dense()
         model.compile("sgd", of_computed_shape, jit_compile=True)
     with refused(CompilationError, error="InvalidArgumentError"):
         model.train_on_batch(X, Y)
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
+    strategy, found = tfdist.HierarchicalStrategy(), []
+    for setting in ("auto", False):
+        with strategy.scope(), mock.patch.object(jit_compile, "has_accelerator", return_value=True), recording() as traces:
+            keras.utils.set_random_seed(0)
+            model = dense()
+            model.compile("sgd", of_computed_shape, jit_compile=setting)
+            history = model.fit(X[:16], Y[:16], batch_size=8, epochs=2, shuffle=False, verbose=0).history
+        assert len(traces) == (setting == "auto")
+        found.append(np.concatenate([*map(np.ravel, model.get_weights()), history["loss"], [int(model.optimizer.iterations)]]))
+    np.testing.assert_allclose(*found, atol=1e-6)
+
+
+def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
+    exchange = StepRunner.exchange
+
+    def exchange_outside(self, pairs, **options):
+        gradients = exchange(self, pairs, **options)
+        with outside_xla():  # as between ranks
+            return [tf.identity(gradient) for gradient in gradients]
+
+    with strategy.scope():
+        model = dense()
+        model.compile("sgd", LOSS)
+    with mock.patch.object(StepRunner, "exchange", exchange_outside), recording() as traces:
+        model.train_on_batch(X, Y)
+    repeats = {}
+    for name, function in traces.segments().items():
+        error = tf.errors.InvalidArgumentError(None, None, f"tf2xla conversion failed while converting {name}")
+        is_update = any(node.op == "AssignSubVariableOp" for node in function.node_def)
+        repeats[is_update] = is_compiler_failure(error, is_harmless=True)
+    assert repeats == {False: True, True: False}

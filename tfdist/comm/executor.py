@@ -19,7 +19,7 @@ from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies, host_variable
+from tfdist.comm.tensors import Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
 from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
@@ -48,6 +48,7 @@ class Executor:
 
     Attributes:
         overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
+        fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs more than overlap gains.
         clock: Times what is traced while it is set.
         mismatch: The error that a barrier has raised, of which TensorFlow passes on only the text.
     """
@@ -63,7 +64,7 @@ class Executor:
         small_reducer: BucketReducer | None = None,
     ) -> None:
         self._backend, self._coordinator, self._fusion_bytes = backend, coordinator, fusion_bytes
-        self.overlaps = False
+        self.overlaps = self.fills_buckets = False
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
         self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
@@ -107,14 +108,9 @@ class Executor:
         by_host = getattr(self._exact_reducer, "by_host", self._exact_reducer)
         return by_host if isinstance(by_host, BackgroundReducer) else BackgroundReducer(BlockingAllReduce(self._backend))
 
-    def fits_one_message(self, values: list[Copies]) -> bool:
-        """Whether gradients are all-reduced in one uncompressed message."""
-        is_plain = not self.compresses and not any(isinstance(first, tf.IndexedSlices) for first, *_ in values)
-        return is_plain and not self._backend.is_alone and self._are_small(values)
-
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
-        return _are_known(sent) and sum(map(_size_bytes, sent)) <= _SMALL_BYTES
+        return _are_known(sent) and sum(map(size_bytes, sent)) <= _SMALL_BYTES
 
     def all_reduce(self, values: list[Copies], state: ReducerState | None = None) -> list[tf.Tensor]:
         """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
@@ -146,14 +142,14 @@ class Executor:
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]
-            size_bytes = sum(map(_size_bytes, firsts))
-            is_worth_it = firsts[0].dtype == tf.float32 and _are_known(firsts) and size_bytes >= _WORTH_COMPRESSING_BYTES
+            total_bytes = sum(map(size_bytes, firsts))
+            is_worth_it = firsts[0].dtype == tf.float32 and _are_known(firsts) and total_bytes >= _WORTH_COMPRESSING_BYTES
             if state is None or not self.compresses or not is_worth_it:
-                return exact_reducer.steps(on_wire)
-            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {size_bytes} bytes"))
+                return exact_reducer.only_steps(on_wire) if len(bucket) == len(values) else exact_reducer.steps(on_wire)
+            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {total_bytes} bytes"))
 
         # A low-rank reducer is bound by the number of messages, not by their bytes.
-        plan = plan_buckets if state is not None and self.is_low_rank else plan_gradients
+        plan = plan_buckets if self.fills_buckets or (state is not None and self.is_low_rank) else plan_gradients
         return self._in_buckets(values, steps, plan)
 
     def to_owners(self, values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
@@ -179,7 +175,7 @@ class Executor:
         """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
         on_wire = [[_cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
         firsts = [copies[0] for copies in on_wire]
-        buckets = plan([_size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
+        buckets = plan([size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets)
         found = self._run([steps(number, indices, [on_wire[index] for index in indices]) for number, indices in enumerate(buckets)])
@@ -305,7 +301,3 @@ def graph_state() -> dict[str, Any]:
 
 def _are_known(tensors: list[tf.Tensor]) -> bool:
     return all(tensor.shape.is_fully_defined() for tensor in tensors)
-
-
-def _size_bytes(tensor: Any) -> int:
-    return int(tensor.shape.num_elements() or 0) * int(tensor.dtype.size)

@@ -179,10 +179,6 @@ class ProcessGroup:
         """Whether a compressed sum holds parts of earlier steps, and only a few directions of this one."""
         return self._executor.is_low_rank
 
-    def fits_one_message(self, values: list[Copies]) -> bool:
-        """Whether values are small enough to be all-reduced together, uncompressed."""
-        return self._executor.fits_one_message(values)
-
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         """The arrays of all ranks, stacked by rank."""
         self.barrier(lambda: purpose or f"gather an array of {array.shape}")

@@ -20,6 +20,11 @@ def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
         return resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False)
 
 
+def size_bytes(tensor: tf.Tensor | tf.TensorSpec) -> int:
+    """The static size of a tensor; 0 if it is unknown."""
+    return int(tensor.shape.num_elements() or 0) * int(tensor.dtype.size)
+
+
 def scale(value: Gradient, factor: float | tf.Tensor) -> Gradient:
     """Multiplies a tensor or slices in their own dtype; 0 times NaN or infinity is 0."""
     if isinstance(value, tf.IndexedSlices):

@@ -1,6 +1,7 @@
 """Installs the patches of Keras that every strategy needs; under any other strategy they change nothing."""
 
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.integration.fit.direct_calls import patch_direct_calls
 from tfdist.integration.fit.jit_compile import patch_jit_compile
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.fit.predictions import patch_predictions
@@ -21,6 +22,6 @@ def patch_keras() -> None:
     of_models = (patch_model_methods, patch_model_saving, patch_downloads, patch_predictions)
     of_losses = (patch_losses, patch_loss_reductions, patch_gradients, patch_average_loss, patch_metrics)
     of_layers = (patch_batch_shapes, patch_layer_statistics, patch_layer_build)
-    of_version = (patch_seeds, patch_keras_3_optimizers, patch_jit_compile) if KERAS_3 else (patch_nadam,)
+    of_version = (patch_seeds, patch_keras_3_optimizers, patch_jit_compile, patch_direct_calls) if KERAS_3 else (patch_nadam,)
     for install in (*of_models, *of_losses, *of_layers, *of_version):
         install()

@@ -1,7 +1,7 @@
 """A stage compiled into a forward and a backward function."""
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
 import tensorflow as tf
 
@@ -12,6 +12,8 @@ from tfdist.pipeline.layers.keras_versions import attach_mask, call_with_weights
 
 # Operations on a weight that are cheaper to repeat than to save.
 _VIEWS = ("Cast", "Identity")
+RunPass: TypeAlias = Callable[[Callable[[], list[tf.Tensor]]], list[tf.Tensor]]
+"""Traces a pass into the current graph, as it is or compiled by XLA."""
 
 
 class CompiledStage:
@@ -26,7 +28,8 @@ class CompiledStage:
     random and stateful operations are saved, and the rest is recomputed.
     """
 
-    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool = False) -> None:
+    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool, run: RunPass) -> None:
+        self._run = run
         self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
         others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
@@ -80,9 +83,10 @@ class CompiledStage:
         self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
         self._has_gradient = [each is not None for each in notes["made"]]
-        self._forward = _not_inlined(graph.prune([*inputs, *weights], [*notes["outputs"], notes["loss"], *saved, *updates]))
+        results = [*notes["outputs"], notes["loss"], *saved, *updates]
+        self._forward = _not_inlined(self._run, graph.prune([*inputs, *weights], results))
         made = [each for each in notes["made"] if each is not None]
-        self._backward = _not_inlined(graph.prune([*gradients, *saved, *weights], made))
+        self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], made))
 
     def _forward_and_backward(self, notes: dict[str, Any], *given: tf.Tensor) -> list[tf.Tensor]:
         inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
@@ -127,13 +131,13 @@ class CompiledStage:
                 )
 
 
-def _not_inlined(part: Callable[..., list[tf.Tensor]]) -> Callable[..., list[tf.Tensor]]:
+def _not_inlined(run: RunPass, part: Callable[..., list[tf.Tensor]]) -> Callable[..., list[tf.Tensor]]:
     """Wraps a function as one operation, which starts when all its inputs are ready.
 
     Inlined, some of its operations could run before the weights are read that others need, and TensorFlow would lose the
     dependency of the update on that read.
     """
-    return tf.function(part, autograph=False, experimental_attributes={"_noinline": True})
+    return tf.function(lambda *given: run(lambda: part(*given)), autograph=False, experimental_attributes={"_noinline": True})
 
 
 def _needed(operations: Sequence[tf.Operation], given: set[str], is_saved: Callable[[tf.Tensor], bool]) -> list[tf.Tensor]:

@@ -11,7 +11,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
 from tfdist.arguments import check_known
 from tfdist.cluster.devices import default_devices, stage_devices
@@ -20,6 +20,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.errors import InvalidArgumentError, UnsupportedError
+from tfdist.integration.fit import jit_compile
 from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
@@ -195,8 +196,10 @@ class PipelineModel(keras.Model):
                 "with PipelineModel(model.unpipelined()).",
                 changed_model=self._hidden.plain.name,
             )
-        super().compile(optimizer, *args, **{**kwargs, "jit_compile": False})
-        self._hidden.runner = None
+        jit = kwargs.pop("jit_compile", "auto" if KERAS_3 else False)
+        super().compile(optimizer, *args, **kwargs, jit_compile=False)  # Keras would compile the whole step, for one device
+        self._compile_config.config["jit_compile"] = jit
+        self._hidden.runner, self._hidden.jit = None, (jit != "auto" or jit_compile.has_accelerator()) and jit
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -22,6 +23,7 @@ from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.runner import runner_of
+from tfdist.xla.compiler import Jit, run_compiled
 
 Batch = tuple[object, object, object]
 _Result = TypeVar("_Result")
@@ -46,8 +48,12 @@ class Stages:
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
         self.neighbors: Any = None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
-        self._compiled = {k: CompiledStage(self._cut, k, model._hidden.devices[k], model.recompute) for k in self.own}
+        self._compiled = {k: self._compile(k, model._hidden.devices[k], model._hidden.jit) for k in self.own}
         self._like: object = None
+
+    def _compile(self, stage: int, device: str, jit: Jit) -> CompiledStage:
+        with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=runner_of(self._strategy).context.log_fallback)
+        return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda function: function())
 
     def __len__(self) -> int:
         return len(self._cut.parts)

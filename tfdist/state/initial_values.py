@@ -62,7 +62,7 @@ class InitialValues:
         rate = rate_variable(optimizer) if optimizer is not None and has_rate_variable(optimizer) else None
         if rate is not None and not any(variable is rate for variable in variables):  # Keras 2 does not list it
             variables = [*variables, rate]
-        variables = [v for v in replicated(variables) if first_copy(v).is_initialized() and total_of(v) is None]  # no metrics
+        variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
         fingerprints = np.zeros(2, np.int64)  # of everything else, and of the learning rate
         for variable in variables:
             index = int(variable is rate)
@@ -100,8 +100,12 @@ def _portable_name(variable: tf.Variable) -> str:
 
 def _fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
     """A checksum of the first elements, or of all: these are summed as integers, which is as fast as reading them."""
-    # From a GPU, only the compared elements are copied to the host.
-    values = tf.reshape(variable, [-1])[:_COMPARED] if not is_thorough and "GPU" in variable.device else variable.read_value()
+    try:
+        values = tf.raw_ops.ReadVariableOp(resource=variable.handle, dtype=variable.dtype)  # `read_value` takes three times as long
+    except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):  # the first run of a step initializes it
+        return before
+    if not is_thorough and "GPU" in variable.device:  # only the compared elements are copied to the host
+        values = tf.reshape(values, [-1])[:_COMPARED]
     numbers = np.ascontiguousarray(np.asarray(values)).ravel()  # `numpy()` would copy
     fingerprint = zlib.crc32(numbers[:_COMPARED].tobytes(), before)
     if is_thorough and numbers.size > _COMPARED:

@@ -201,9 +201,9 @@ class StepRunner:
         return self.sync.exchange(totals, variables, None if step.is_accumulated else step.samples)
 
     def _reduce_with_metrics(self, step: Step, gradients: list[Gradient]) -> list[Gradient]:
-        """The metrics travel with the gradients of a small model, which saves a collective."""
+        """The metrics travel with the gradients, unless those are compressed, which saves a collective."""
         variables, values = pending_metrics(step, self.context)
-        if not values or not self.group.fits_one_message([*map(self.context.copies, gradients), *values]):
+        if not values or self.group.compresses or not self.group.active_world.has_peers:
             return self._reduce(gradients)
         totals = self._reduce(gradients, extra=values)
         store_metrics(step, variables, totals[len(gradients) :])

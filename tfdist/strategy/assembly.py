@@ -23,12 +23,14 @@ from tfdist.comm.reducers.small import SmallReducer
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
 from tfdist.data.datasets.global_input import InputCheck
+from tfdist.data.datasets.iterator import are_gpus
 from tfdist.data.diagnosis import explain_difference
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
@@ -37,6 +39,7 @@ from tfdist.sync.base import Sync
 from tfdist.sync.policies.registry import policy_for
 
 _log = logging.getLogger(__name__)
+_HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
 
 
 @dataclasses.dataclass(frozen=True)
@@ -120,9 +123,11 @@ def assemble(options: Options) -> Assembly:
         check_compatible({**features, Feature.COMPRESSION: compressed is not exact and options.compression})
     groups = shard_groups(topology, options.shard_optimizer)
     to_owners = create_owner_reducer(backend, topology, groups) if groups else None
-    small = SmallReducer(backend)
-    executor = Executor(backend, coordinator, options.fusion_bytes, exact, compressed, to_owners, small)
-    executor.overlaps = topology.num_hosts > 1
+    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
+    fills = backend.name == "horovod" and topology.num_hosts == 1 and not are_gpus(devices.own)
+    fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
+    executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, SmallReducer(backend))
+    executor.overlaps, executor.fills_buckets = topology.num_hosts > 1, fills
     world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
     step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)

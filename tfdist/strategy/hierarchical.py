@@ -51,7 +51,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         communicator: The backend: "local", "horovod", "mpi", "tcp", "auto" to follow the launcher, or a `ClusterResolver`.
             Defaults to `"auto"`.
         fusion_bytes: Gradients are sent together up to this size, in bytes, or an eighth of all; 0 sends each alone. Defaults to
-            16 MiB.
+            16 MiB; where Horovod runs on the CPUs of one host, to its own 128 MiB.
         compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
             with custom settings, or not at all. Defaults to `None`.
         algorithm: The all-reduce: "engine" is the backend's own; over MPI also "ring", "halving_doubling", "binary_blocks",

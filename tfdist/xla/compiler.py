@@ -13,7 +13,7 @@ from tensorflow.python.ops import control_flow_ops
 
 from tfdist.errors import CompilationError
 from tfdist.xla.placement import Input, PlacedGraph, short_name
-from tfdist.xla.rewriting import rewrite
+from tfdist.xla.rewriting import LEADING_SEGMENT, rewrite, SEGMENT
 from tfdist.xla.scopes import COMPILED
 
 _Result = TypeVar("_Result")
@@ -56,6 +56,11 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
     remaining = iter(outputs)
     flat = [each if each is None else next(remaining) for each in tf.nest.flatten(graph.structured_outputs, expand_composites=True)]
     return tf.nest.pack_sequence_as(graph.structured_outputs, flat, expand_composites=True)
+
+
+def is_compiler_failure(error: tf.errors.OpError, *, is_harmless: bool = False) -> bool:
+    """Whether XLA has failed to compile a segment; if `is_harmless`, one before which the step had changed nothing."""
+    return (LEADING_SEGMENT if is_harmless else SEGMENT) in error.message and ("tf2xla" in error.message or "XLA" in error.message)
 
 
 def _trace(step: Callable[[], object]) -> tf.Graph:

@@ -14,17 +14,20 @@ _MIN_OPERATIONS = 12
 """A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 _MUST_COMPILE = "_XlaMustCompile"
+SEGMENT, LEADING_SEGMENT = "tfdist_segment", "tfdist_segment_leading"
+"""How the names of compiled functions begin. If a leading one fails to compile, the step has changed nothing yet."""
 Segment = list[Placed]
 
 
-def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: bool = True) -> FunctionDef:
+def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: bool = True, leads: bool = True) -> FunctionDef:
     """A function that computes what a graph does, by compiled segments; it and those that it calls are added to `functions`."""
     segments = _find_segments(graph) if compiles else []
     inside = {placed.op for segment in segments for placed in segment}
     rest = [placed for placed in graph.operations.values() if placed.op not in inside and placed.op.type != "Const"]
+    late = _after_segments(graph, segments) if leads else set(graph.operations)
     for placed in rest:
         if placed.is_cut or (placed.bodies and _MUST_COMPILE not in placed.node.attr):
-            _rewrite_bodies(placed, functions, compiles=compiles and placed.is_cut)
+            _rewrite_bodies(placed, functions, compiles=compiles and placed.is_cut, leads=placed.op not in late)
     outputs, effects = graph.graph.outputs, set(graph.graph.control_outputs)
     outer = _Function(graph, graph.graph.inputs, rest)
     used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
@@ -33,14 +36,27 @@ def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: 
     for number, segment in enumerate(segments):
         own = {placed.op for placed in segment}
         inputs, results = _inputs_of(segment), _unique(tensor for tensor in used if tensor.op in own)
-        function = _Function(graph, inputs, segment).build(results, [op for op in effects if op in own], functions, compiles=True)
+        kind = LEADING_SEGMENT if own.isdisjoint(late) else SEGMENT
+        function = _Function(graph, inputs, segment).build(results, [op for op in effects if op in own], functions, kind)
         name = f"segment_{number}"
         outer.names.update(dict.fromkeys(own, name))
         outer.tensors.update((tensor.name, f"{name}:output:{index}") for index, tensor in enumerate(results))
         calls.append((name, function, inputs, segment))
     for call in calls:
         outer.add_call(*call)
-    return outer.build(outputs, effects, functions, compiles=False)
+    return outer.build(outputs, effects, functions, "tfdist_step")
+
+
+def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Operation]:
+    """The operations that wait for a segment other than their own, or for a call that has segments."""
+    owner: dict[tf.Operation, object] = {op: op for op, placed in graph.operations.items() if placed.is_cut}
+    owner.update((placed.op, number) for number, segment in enumerate(segments) for placed in segment)
+    late: set[tf.Operation] = set()
+    for op in graph.operations:
+        sources = [*(tensor.op for tensor in op.inputs), *op.control_inputs]
+        if any(each in late or (each in owner and owner[each] != owner.get(op)) for each in sources):
+            late.add(op)
+    return late
 
 
 def _find_segments(graph: PlacedGraph) -> list[Segment]:
@@ -92,8 +108,9 @@ def _is_worth_compiling(segment: Segment) -> bool:
     return len(work) >= _MIN_OPERATIONS or has_matrices or any(placed.bodies for placed in work)
 
 
-def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef], *, compiles: bool) -> None:
-    names = {name: rewrite(body, functions, compiles=compiles).signature.name for name, body in placed.bodies.items()}
+def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef], *, compiles: bool, leads: bool) -> None:
+    leads = leads and "Call" in placed.op.type  # a loop may have run before
+    names = {name: rewrite(body, functions, compiles=compiles, leads=leads).signature.name for name, body in placed.bodies.items()}
     for value in placed.node.attr.values():
         for function in [value.func] if value.HasField("func") else value.list.func:
             function.name = names[function.name]
@@ -168,10 +185,10 @@ class _Function:
             node.attr[each].s = b""
 
     def build(
-        self, outputs: Sequence[tf.Tensor], effects: Iterable[tf.Operation], functions: dict[str, FunctionDef], *, compiles: bool
+        self, outputs: Sequence[tf.Tensor], effects: Iterable[tf.Operation], functions: dict[str, FunctionDef], kind: str
     ) -> FunctionDef:
         """Finishes the function, and adds it to `functions`."""
-        definition, signature = self._definition, self._definition.signature
+        definition, signature, compiles = self._definition, self._definition.signature, kind.startswith(SEGMENT)
         for index, tensor in enumerate(outputs):
             signature.output_arg.add(name=f"output_{index}", type=tensor.dtype.as_datatype_enum)
             definition.ret[f"output_{index}"] = self._refer_to(tensor)
@@ -191,5 +208,5 @@ class _Function:
         if compiles:
             definition.attr[_MUST_COMPILE].b = definition.attr["_noinline"].b = True
         digest = hashlib.sha256(definition.SerializeToString(deterministic=True)).hexdigest()[:16]
-        signature.name = f"tfdist_{'segment' if compiles else 'step'}_{digest}"
+        signature.name = f"{kind}_{digest}"
         return functions.setdefault(signature.name, definition)

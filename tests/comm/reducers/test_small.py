@@ -47,8 +47,6 @@ def test_large_or_compressed_values_use_the_other_reducers(backend):
     create_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
     create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce([[tf.ones(5000)]], ReducerState())
     assert backend.small == []
-    assert create_executor(backend).fits_one_message([[tf.ones(5000)], [tf.ones(1)]])
-    assert not create_executor(backend, compressed=NativeReducer(backend, packed=False)).fits_one_message([[tf.ones(1)]])
 
 
 @on_ranks(Layout(2, 1, "mpi"))

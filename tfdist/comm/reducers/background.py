@@ -6,6 +6,8 @@ import itertools
 import queue
 import threading
 import types
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -59,21 +61,29 @@ class BackgroundReducer(BucketReducer):
         self._all_reduce = all_reduce
         self._packer = Packer()
         self._numbers = itertools.count()
+        self._last: Callable[[], concurrent.futures.Future[np.ndarray] | None] = lambda: None  # weak, like all that holds a buffer
         self._started: dict[int, concurrent.futures.Future[np.ndarray]] = {}
         self._queue: queue.SimpleQueue[tuple[np.ndarray | None, concurrent.futures.Future[Any]]] = queue.SimpleQueue()
         # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer that never answers.
         threading.Thread(target=self._work, daemon=True, name="tfdist-send").start()
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
-        number = self._packer.pack_then(self._start, values, tf.int64)
+        number = self._packer.pack_then(self._start, values, tf.int64)(None)
         dtype = values[0][0].dtype
         total = yield Message(lambda name: tf.numpy_function(self._wait, [number], dtype, name=name), number, is_started=True)
+        total.set_shape([None])
+        return unpack(total, [copies[0] for copies in values])
+
+    def only_steps(self, values: list[Copies]) -> Steps:
+        """Packs and all-reduces in one call, without the hand-overs to the thread and back."""
+        total = yield Message(self._packer.pack_then(self._run_now, values, values[0][0].dtype))
         total.set_shape([None])
         return unpack(total, [copies[0] for copies in values])
 
     def begin(self, array: np.ndarray) -> concurrent.futures.Future[np.ndarray]:
         """Queues the all-reduce of a flat array, which it may overwrite."""
         future = concurrent.futures.Future[np.ndarray]()
+        self._last = weakref.ref(future)
         self._queue.put((array, future))
         return future
 
@@ -87,6 +97,15 @@ class BackgroundReducer(BucketReducer):
     def reconfigure(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
         """Uses another all-reduce from now on."""
         self._all_reduce = all_reduce
+
+    def _run_now(self, packed: np.ndarray) -> np.ndarray:
+        last = self._last()
+        if last is not None and not last.done():  # the thread is using the transport
+            return self.begin(packed).result()
+        flow = self._all_reduce.begin(packed)
+        while flow.left:
+            self._all_reduce.progress()
+        return flow.array
 
     def _start(self, packed: np.ndarray) -> np.int64:
         number = next(self._numbers)

@@ -57,6 +57,10 @@ class BucketReducer(abc.ABC):
             state: This bucket's variables, for reducers that keep residuals from step to step.
         """
 
+    def only_steps(self, values: list[Copies]) -> Steps:
+        """The same for the only bucket of an all-reduce, with which nothing can overlap."""
+        return self.steps(values)
+
 
 def sum_copies(values: list[Copies]) -> list[tf.Tensor]:
     """Adds up the copies of each value, on the device of the first."""

@@ -10,8 +10,11 @@ import tensorflow as tf
 
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
-from tfdist.comm.tensors import Copies, host_variable
+from tfdist.comm.tensors import Copies, host_variable, size_bytes
 from tfdist.xla.scopes import is_compiled, outside_xla
+
+_SMALL_BYTES = 2**17
+"""Handing a tensor to Python takes as long as copying this much."""
 
 
 class Packer:
@@ -21,7 +24,8 @@ class Packer:
     copies  --add-->  buffer of the pool, one value after the other  ...  views, which TensorFlow takes as they are
     ```
 
-    On the host this is faster than adding each value separately: the buffer is warm, and is not copied again.
+    On the host this is faster than adding each large value separately: the buffer is warm, and is not copied again. Small values,
+    and those of a compiled step, are concatenated by TensorFlow.
     """
 
     def __init__(self, multiple: int = 1) -> None:
@@ -33,25 +37,33 @@ class Packer:
         """Adds the copies of all values into one flat tensor, which may be overwritten."""
         if _is_fused(values):
             return self._concatenate(values)
-        packed = self.pack_then(lambda array: array, values, values[0][0].dtype)
+        packed = self.pack_then(lambda array: array, values, values[0][0].dtype)(None)
         lengths = [copies[0].shape.num_elements() for copies in values]
         packed.set_shape([None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]])
         return packed
 
-    def pack_then(self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType) -> tf.Tensor:
-        """Packs, and returns what a function returns for the array, as a tensor of `dtype`."""
+    def pack_then(
+        self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType
+    ) -> Callable[[str | None], tf.Tensor]:
+        """Prepares a call on the host that packs, and returns what a function returns for the array, as a tensor of `dtype`.
+
+        The result makes that call. Given the name of a collective it is stateful; else it does not wait for earlier messages.
+        """
         if _is_fused(values):
-            packed = self._concatenate(values)
+            call, inputs = function, [self._concatenate(values)]
+        else:
+            if any("GPU" in copy.device for copy in itertools.chain(*values)):
+                # A GPU adds its copies faster than the host gets them.
+                values = [[total] for total in sum_copies(values)]
+            # The variable prevents constant folding: the result is overwritten.
+            inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
+            call = functools.partial(self._pack, function, len(values[0]))
+
+        def run(name: str | None) -> tf.Tensor:
             with outside_xla():
-                return tf.numpy_function(function, [packed], dtype, stateful=False, name="tfdist_start")
-        if any("GPU" in copy.device for copy in itertools.chain(*values)):
-            # A GPU adds its copies faster than the host gets them.
-            values = [[total] for total in sum_copies(values)]
-        inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
-        pack = functools.partial(self._pack, function, len(values[0]))
-        # Not stateful, or it would wait for earlier messages; the variable prevents constant folding: the result is overwritten.
-        with outside_xla():
-            return tf.numpy_function(pack, inputs, dtype, stateful=False, name="tfdist_pack")
+                return tf.numpy_function(call, inputs, dtype, stateful=name is not None, name=name or "tfdist_pack")
+
+        return run
 
     def _concatenate(self, values: list[Copies]) -> tf.Tensor:
         """The same layout by TensorFlow's operations, which XLA fuses with those that compute the values."""
@@ -60,7 +72,8 @@ class Packer:
         offsets = self._offsets(lengths, first.dtype.size)
         gaps = [end - start - length for start, end, length in zip(offsets, offsets[1:], lengths, strict=False)]
         flat = []
-        with tf.control_dependencies(None):  # it belongs to the segment of its values, and not after the messages before it
+        # In a compiled step it belongs to the segment of its values, and not after the messages before it.
+        with tf.control_dependencies(None if is_compiled() else []):
             with outside_xla():
                 zero = tf.cast(self._no_constant.read_value(), first.dtype)
             for copies in zip(*values, strict=True):
@@ -91,7 +104,7 @@ class Packer:
 
 def unpack(total: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
     """Views of the packed sums, in the shapes of some tensors."""
-    if _is_fused([like]):
+    if _are_static([like]):  # an aligned slice is no copy
         lengths = [tensor.shape.num_elements() for tensor in like]
         parts = zip(aligned_offsets(lengths, total.dtype.size), lengths, like, strict=False)
         return [tf.reshape(tf.slice(total, [start], [length]), tensor.shape) for start, length, tensor in parts]
@@ -124,7 +137,13 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
 
 
 def _is_fused(values: list[Copies]) -> bool:
-    return is_compiled() and all(copy.shape.is_fully_defined() for copies in values for copy in copies)
+    """Whether TensorFlow's operations pack them."""
+    are_small = sum(size_bytes(copies[0]) for copies in values) <= _SMALL_BYTES * len(values)
+    return _are_static(values) and (is_compiled() or are_small)
+
+
+def _are_static(values: list[Copies]) -> bool:
+    return not tf.executing_eagerly() and all(copy.shape.is_fully_defined() for copies in values for copy in copies)
 
 
 def _add_up(copies: Sequence[np.ndarray], out: np.ndarray) -> None:

@@ -6,13 +6,17 @@ import contextvars
 import functools
 import inspect
 from collections.abc import Callable
+from typing import TypeAlias
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
-from tfdist.xla.compiler import Jit
+from tfdist.xla.compiler import is_compiler_failure, Jit
+
+StepFunction: TypeAlias = Callable[[object], object]
+"""Runs one step on a batch."""
 
 # Keras's step functions call `Strategy.run`, which has no argument for it.
 _requested: contextvars.ContextVar[Jit] = contextvars.ContextVar("tfdist_jit", default=False)
@@ -82,6 +86,26 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
         return None
 
     return make_function
+
+
+def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], report: Callable[[str], None]) -> StepFunction:
+    """Under "auto", repeats a step without XLA if the compiler fails on its forward or backward pass, and stays without.
+
+    All ranks compile the same graph, so all fail, and before any of them has sent a gradient.
+    """
+
+    def call(batch: object) -> object:
+        nonlocal step
+        try:
+            return step(batch)
+        except tf.errors.OpError as error:
+            if requested_jit() != "auto" or not is_compiler_failure(error, is_harmless=True):
+                raise
+            report(f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})")
+        step = functools.partial(_call_with, False, retraced())
+        return step(batch)
+
+    return call
 
 
 def _call_with(jit: Jit, function: Callable[..., object], *args: object) -> object:

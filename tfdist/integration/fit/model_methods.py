@@ -18,6 +18,7 @@ from tfdist.errors import CompilationError
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.step.runner import runner_of
+from tfdist.xla.compiler import is_compiler_failure
 
 
 @patch("tf.distribute tells a strategy neither the model nor the arguments of the method that runs, and Keras has no hook for it.")
@@ -87,7 +88,7 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
         runner = runner_of(strategy)
         if mismatch := runner.group.mismatch_in(error.message):
             raise mismatch.with_traceback(None) from None
-        if "tfdist_segment" in error.message and ("tf2xla" in error.message or "XLA" in error.message):
+        if is_compiler_failure(error):
             message = "XLA has failed to compile the step; the error above says why. Compile the model with jit_compile=False."
             raise CompilationError(message, error=type(error).__name__) from error
         if not reads_data(error.message):

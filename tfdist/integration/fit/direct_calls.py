@@ -1,0 +1,83 @@
+"""Calls the traces of Keras 3's step function directly, without the dispatch of `tf.function`."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import is_ours
+from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
+from tfdist.step.runner import runner_of
+
+_MAX_SIGNATURES = 64
+
+
+class DirectCalls:
+    """Remembers the trace that a `tf.function` chose for each signature of a batch.
+
+    The dispatch hashes the type of every variable that the step uses: a millisecond for 200 variables, in which the device idles.
+
+    Args:
+        traced: The `tf.function`.
+        call: Calls it, for the first batch of a signature and for any that is not made of dense tensors.
+    """
+
+    def __init__(self, traced: tf.types.experimental.PolymorphicFunction, call: StepFunction) -> None:
+        self._traced, self._call = traced, call
+        self._traces: dict[Hashable, tf.types.experimental.ConcreteFunction | None] = {}
+
+    def __call__(self, batch: object) -> object:
+        tensors: list[tf.Tensor] = []
+        is_direct = tf.executing_eagerly() and not tf.config.functions_run_eagerly()
+        signature = _signature(batch, tensors) if is_direct else None
+        trace = self._traces.get(signature)
+        if trace is not None:
+            return trace._call_flat(tensors, trace.captured_inputs)
+        result = self._call(batch)
+        if signature is not None and signature not in self._traces and len(self._traces) < _MAX_SIGNATURES:
+            trace = self._traced.get_concrete_function(batch)
+            inputs = trace.function_type.unpack_inputs(trace.function_type.bind(batch))
+            self._traces[signature] = trace if list(map(id, inputs)) == list(map(id, tensors)) else None
+        return result
+
+
+def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
+    """The structure, shapes and dtypes of a batch, whose tensors are appended; None if it holds anything but dense tensors."""
+    if isinstance(batch, tf.Tensor):
+        tensors.append(batch)
+        return batch._shape_tuple(), batch.dtype
+    keys: tuple[str, ...] = ()
+    if type(batch) is dict and all(isinstance(key, str) for key in batch):
+        keys, parts = tuple(batch), [batch[key] for key in sorted(batch)]
+    elif isinstance(batch, tf.distribute.DistributedValues):
+        parts = batch.values
+    elif isinstance(batch, tuple | list):
+        parts = list(batch)
+    else:
+        return () if batch is None else None
+    inner = tuple(_signature(part, tensors) for part in parts)
+    return None if None in inner else (type(batch).__qualname__, keys, inner)
+
+
+@patch("`fit` calls its step through the dispatch of `tf.function`, and has no hook for how it is called.")
+def patch_direct_calls(patch: Patch) -> None:
+    """Wraps the function of one step where Keras wraps it itself."""
+    wrap = getattr(keras.Model, "_autoconvert_optionals", None)
+    if wrap is None:  # steps are right without it
+        return
+
+    def wrap_directly(self: keras.Model, step: tf.types.experimental.PolymorphicFunction) -> StepFunction:
+        if not is_ours(self.distribute_strategy) or not hasattr(step, "get_concrete_function"):
+            return wrap(self, step)
+
+        def retraced() -> StepFunction:
+            again = tf.function(step.python_function, reduce_retracing=True)
+            return DirectCalls(again, wrap(self, again))
+
+        report = runner_of(self.distribute_strategy).context.log_fallback
+        return with_fallback(DirectCalls(step, wrap(self, step)), retraced, report)
+
+    patch.set(keras.Model, "_autoconvert_optionals", wrap_directly)
