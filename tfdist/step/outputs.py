@@ -50,7 +50,7 @@ def pending_metrics(step: Step, context: StepContext) -> tuple[list[tf.Variable]
     if context.group.is_isolated or step.graph is not tf.compat.v1.get_default_graph():  # a branch may not be taken
         return [], []
     variables = [variable for variable in step.written.values() if variable.aggregation == _SUM]
-    return variables, [[_sum_copies(variable, context)] for variable in variables]
+    return variables, [[copy.read_value() for copy in variable.values] for variable in variables]  # as many copies as gradients
 
 
 def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
