@@ -16,6 +16,7 @@ from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
 from tfdist.step.runner import StepRunner
 from tfdist.xla.compiler import is_compiler_failure
+from tfdist.xla.rewriting import LEADING_SEGMENT
 from tfdist.xla.scopes import outside_xla
 
 if keras.__version__ < "3":
@@ -162,3 +163,18 @@ def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
         is_update = any(node.op == "AssignSubVariableOp" for node in function.node_def)
         repeats[is_update] = is_compiler_failure(error, is_harmless=True)
     assert repeats == {False: True, True: False}
+
+
+def test_auto_repeats_only_the_first_step():
+    def step(batch):
+        if batch:
+            raise tf.errors.InvalidArgumentError(None, None, f"tf2xla conversion failed while converting {LEADING_SEGMENT}")
+        return "compiled"
+
+    def results(*batches):
+        call = jit_compile.with_fallback(step, lambda: lambda batch: "uncompiled", lambda reason: None)
+        return [jit_compile._call_with("auto", call, batch) for batch in batches]
+
+    assert results(1, 0) == ["uncompiled"] * 2
+    with pytest.raises(tf.errors.InvalidArgumentError):
+        results(0, 1)

@@ -1,9 +1,16 @@
 """The passes of a pipeline's stages, compiled."""
 
+import logging
+from unittest import mock
+
+import keras
+import pytest
+
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
 from tests.training import some_data
 from tests.xla.programs import recording
+from tfdist.integration.fit import jit_compile
 from tfdist.pipeline import PipelineModel
 
 
@@ -20,3 +27,23 @@ def test_compiled_stages_train_as_uncompiled_ones():
             assert not {"MatMul", "TanhGrad"} & traces.uncompiled()
             found.append(model.model.get_weights())
         assert_close(*found)
+
+
+@pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 has no 'auto'")
+@on_ranks(Layout(1, 2))
+def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
+    from tests.xla.test_jit_compile import CallsPython
+
+    objects, calls_python = chain(), keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")])
+    with mock.patch.object(jit_compile, "has_accelerator", return_value=True):
+        with mock.patch.object(logging.Logger, "_log") as log:
+            logging.getLogger("tfdist").setLevel(logging.INFO)
+            fit(compiled(PipelineModel(calls_python, 2, balance=[1, 1])), some_data(rows=16))
+        assert sum("PyFunc" in str(call) for call in log.call_args_list) == 1
+        pipeline = PipelineModel(objects, 2, balance=[2, 2])
+        pipeline.model.layers[-1].supports_jit = False
+        with recording() as traces:
+            fit(compiled(pipeline), some_data(rows=16))
+        assert not traces
+        with pytest.warns(UserWarning, match="jit_compile"):
+            compiled(pipeline, jit_compile=True)

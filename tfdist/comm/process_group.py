@@ -222,6 +222,10 @@ class LocalGroup(ProcessGroup):
         self._global_executor = self._local_executor = create_local_executor()
 
     @property
+    def global_world(self) -> World:  # type: ignore[override]
+        return self.active_world
+
+    @property
     def active_world(self) -> World:
         if self._strategy.extended._in_multi_worker_mode():
             raise UnsupportedError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import logging
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -199,7 +200,12 @@ class PipelineModel(keras.Model):
         jit = kwargs.pop("jit_compile", "auto" if KERAS_3 else False)
         super().compile(optimizer, *args, **kwargs, jit_compile=False)  # Keras would compile the whole step, for one device
         self._compile_config.config["jit_compile"] = jit
-        self._hidden.runner, self._hidden.jit = None, (jit != "auto" or jit_compile.has_accelerator()) and jit
+        if KERAS_3 and jit == "auto":
+            jit = jit_compile.compiles_by_default(self.model) and jit
+        elif KERAS_3 and jit and not jit_compile.supports_jit(self.model):
+            warnings.warn("A layer of the pipeline doesn't support `jit_compile=True`; it runs uncompiled.", stacklevel=2)
+            jit = False
+        self._hidden.runner, self._hidden.jit = None, jit
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))

@@ -124,7 +124,8 @@ def assemble(options: Options) -> Assembly:
     groups = shard_groups(topology, options.shard_optimizer)
     to_owners = create_owner_reducer(backend, topology, groups) if groups else None
     # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
-    fills = backend.name == "horovod" and topology.num_hosts == 1 and not are_gpus(devices.own)
+    # Not in an elastic job: a worker that joins from another host would plan other buckets.
+    fills = backend.name == "horovod" and topology.num_hosts == 1 and not are_gpus(devices.own) and not backend.is_elastic
     fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
     executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, SmallReducer(backend))
     executor.overlaps, executor.fills_buckets = topology.num_hosts > 1, fills

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
 from tfdist.comm.tensors import Copies, host_variable, size_bytes
+from tfdist.errors import InvalidArgumentError
 from tfdist.xla.scopes import is_compiled, outside_xla
 
 _SMALL_BYTES = 2**17
@@ -49,6 +50,8 @@ class Packer:
 
         The result makes that call. Given the name of a collective it is stateful; else it does not wait for earlier messages.
         """
+        if len(set(map(len, values))) > 1:
+            raise InvalidArgumentError("Each value of a bucket needs one copy for each device.", copies=list(map(len, values)))
         if _is_fused(values):
             call, inputs = function, [self._concatenate(values)]
         else:

@@ -30,20 +30,17 @@ def requested_jit() -> Jit:
 @patch("Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, collectives included.")
 def patch_jit_compile(patch: Patch) -> None:
     """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""
-    trainer = keras_module("src.trainers.trainer")
     compile_model, resolve, setting = keras.Model.compile, keras.Model._resolve_auto_jit_compile, keras.Model.jit_compile
 
     def resolve_auto(self: keras.Model) -> bool:
-        if not is_ours(self.distribute_strategy):
-            return resolve(self)
-        return has_accelerator() and trainer.model_supports_jit(self)
+        return compiles_by_default(self) if is_ours(self.distribute_strategy) else resolve(self)
 
     def set_jit_compile(self: keras.Model, value: bool) -> None:
         if not is_ours(self.distribute_strategy):
             setting.fset(self, value)
             return
         vars(self)["tfdist_jit_is_auto"] = False
-        if value and trainer.model_supports_jit(self):
+        if value and supports_jit(self):
             self._jit_compile = True
         else:
             setting.fset(self, value)  # warns of a layer that does not support it
@@ -64,8 +61,18 @@ def patch_jit_compile(patch: Patch) -> None:
         patch.set(keras.Model, f"make_{kind}_function", _leaving_xla_to_strategy(kind))
 
 
+def supports_jit(model: keras.Model) -> bool:
+    """Whether no layer of a Keras 3 model objects to XLA."""
+    return bool(keras_module("src.trainers.trainer").model_supports_jit(model))
+
+
+def compiles_by_default(model: keras.Model) -> bool:
+    """What "auto" means for a model in one process."""
+    return has_accelerator() and supports_jit(model)
+
+
 def has_accelerator() -> bool:
-    """Whether Keras would compile by default."""
+    """Whether TensorFlow sees a device that is no CPU."""
     return any(device.device_type != "CPU" for device in tf.config.list_physical_devices())
 
 
@@ -89,17 +96,20 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
 
 
 def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], report: Callable[[str], None]) -> StepFunction:
-    """Under "auto", repeats a step without XLA if the compiler fails on its forward or backward pass, and stays without.
+    """Under "auto", repeats the first step without XLA if the compiler fails on its forward or backward pass, and stays without.
 
-    All ranks compile the same graph, so all fail, and before any of them has sent a gradient.
+    All ranks compile the same graph for it, so all fail, and before any of them has sent a gradient. A later batch may have a new
+    shape on some ranks only, and the others would wait in the all-reduce while those repeat the step.
     """
+    has_run = False
 
     def call(batch: object) -> object:
-        nonlocal step
+        nonlocal step, has_run
+        is_first, has_run = not has_run, True
         try:
             return step(batch)
         except tf.errors.OpError as error:
-            if requested_jit() != "auto" or not is_compiler_failure(error, is_harmless=True):
+            if not is_first or requested_jit() != "auto" or not is_compiler_failure(error, is_harmless=True):
                 raise
             report(f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})")
         step = functools.partial(_call_with, False, retraced())
