@@ -30,6 +30,11 @@ def penalty_through_a_statistic(y, p, layer):
     return tf.reduce_mean(tape.gradient(scores, p) ** 2)
 
 
+def through_an_unknown_rank(y, p, layer):
+    doubled = tf.ensure_shape(tf.numpy_function(lambda array: 2 * array, [y], y.dtype), y.shape)
+    return mean(doubled @ tf.eye(y.shape[1]), p)
+
+
 def carried_by_a_loop(y, p, layer):
     def body(step, last, total):
         return step + 1, tf.reduce_sum(errors(y, p)), total + last
@@ -55,6 +60,7 @@ EXACT = {
     "segments": segments_of_each_sample,
     "derivative": derivative_at_fixed_points,
     "penalty": penalty_through_a_statistic,
+    "unknown_rank": through_an_unknown_rank,
     "carried": carried_by_a_loop,
     "float_shape": lambda y, p, layer: tf.reduce_sum((y - p) ** 2) / tf.reduce_prod(tf.cast(tf.shape(p), tf.float32)),
     "guarded_count": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / tf.cast(tf.maximum(1, tf.shape(p)[0]), tf.float32),

@@ -9,8 +9,9 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.epoch_averaging import EpochAveraging, EpochAveragingPolicy
 from tests.sync.test_local_sgd import some_rows
-from tfdist.errors import InvalidArgumentError
+from tfdist.errors import InvalidArgumentError, UsageError
 from tfdist.sync import DiLoCo, LocalSGD
+from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.registry import POLICIES, policy_for
 
 
@@ -45,3 +46,8 @@ def test_a_policy_is_refused_until_it_is_registered_and_then_trains():
 
 def test_a_subclass_inherits_the_policy_of_its_base():
     assert policy_for(DiLoCo()) is POLICIES[LocalSGD]
+
+
+def test_a_policy_that_exchanges_nothing_is_refused():
+    with refused(UsageError, policy="Empty"):
+        type("Empty", (LocalStepPolicy,), {})(EpochAveraging(shrink=1), runner=None)

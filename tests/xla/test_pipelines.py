@@ -1,6 +1,5 @@
 """The passes of a pipeline's stages, compiled."""
 
-import logging
 from unittest import mock
 
 import keras
@@ -12,6 +11,7 @@ from tests.training import some_data
 from tests.xla.programs import recording
 from tfdist.integration.fit import jit_compile
 from tfdist.pipeline import PipelineModel
+from tfdist.step.analysis import notices
 
 
 @on_ranks(Layout(1, 2))
@@ -19,11 +19,11 @@ def test_compiled_stages_train_as_uncompiled_ones():
     data = some_data(rows=22)
     for schedule, recompute in (("gpipe", True), ("spectrain", False)):
         found = []
-        for jit_compile in (True, False):
-            model = compiled(PipelineModel(chain(), 2, schedule, balance=[2, 2], recompute=recompute), jit_compile=jit_compile)
+        for is_compiled in (True, False):
+            model = compiled(PipelineModel(chain(), 2, schedule, balance=[2, 2], recompute=recompute), jit_compile=is_compiled)
             with recording() as traces:
                 fit(model, data)
-            assert bool(traces.segments()) == jit_compile
+            assert bool(traces.segments()) == is_compiled
             assert not {"MatMul", "TanhGrad"} & traces.uncompiled()
             found.append(model.model.get_weights())
         assert_close(*found)
@@ -36,10 +36,9 @@ def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
 
     objects, calls_python = chain(), keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")])
     with mock.patch.object(jit_compile, "has_accelerator", return_value=True):
-        with mock.patch.object(logging.Logger, "_log") as log:
-            logging.getLogger("tfdist").setLevel(logging.INFO)
+        with mock.patch.object(notices, "notice") as notice:
             fit(compiled(PipelineModel(calls_python, 2, balance=[1, 1])), some_data(rows=16))
-        assert sum("PyFunc" in str(call) for call in log.call_args_list) == 1
+        assert "PyFunc" in notice.call_args.args[-1]
         pipeline = PipelineModel(objects, 2, balance=[2, 2])
         pipeline.model.layers[-1].supports_jit = False
         with recording() as traces:

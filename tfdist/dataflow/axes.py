@@ -33,7 +33,8 @@ def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Fl
     if not batched:
         return _created(operation, inputs, index)
     rule = RULES.get(operation.type)
-    flow = rule and rule(operation, batched, inputs)
+    is_valid = all(each.axis < each.rank or not each.rank for each in batched)  # an axis may have been guessed at an unknown rank
+    flow = rule(operation, batched, inputs) if rule and is_valid else None
     shape = operation.outputs[index].shape
     if flow and flow.effect is Effect.KEPT and shape.rank == 0 and operation.outputs[index].dtype != tf.variant:
         return Flow(Effect.UNKNOWN)  # its input had no known shape, and turns out to be a scalar
@@ -89,7 +90,8 @@ def _broadcast(operation: Operation, batched: list[Batched], inputs: Sequence[De
     rank = operation.outputs[0].shape.rank
     if rank is None:
         return Flow(Effect.KEPT, batched[0].axis, is_certain=len(batched) == 1 and batched[0].axis == 0)
-    axes = {each.axis + rank - each.rank for each in batched}
+    # An input of unknown rank, such as the result of a Python function, is taken to have the result's.
+    axes = {each.axis + rank - (each.rank or rank) for each in batched}
     return Flow(Effect.KEPT, axes.pop()) if len(axes) == 1 else Flow(Effect.COMPARED)
 
 

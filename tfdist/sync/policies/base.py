@@ -15,7 +15,7 @@ from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Features
-from tfdist.errors import CheckpointError
+from tfdist.errors import CheckpointError, UsageError
 from tfdist.state.store import assign
 from tfdist.step.components import SyncPolicy
 from tfdist.step.runner import StepRunner
@@ -39,6 +39,9 @@ class LocalStepPolicy(SyncPolicy):
     has_local_steps, has_local_state, staleness = True, False, 0
 
     def __init__(self, sync: Sync, runner: StepRunner) -> None:
+        if type(self)._deltas is LocalStepPolicy._deltas and type(self).exchange is LocalStepPolicy.exchange:
+            message = "A sync policy must keep the ranks' weights equal: override `exchange`, or `_deltas` and `_apply`."
+            raise UsageError(message, policy=type(self).__name__)
         self._sync, self._runner, self._group = sync, runner, runner.group
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
         self._residuals = ReducerState() if runner.group.compresses else None
