@@ -1,7 +1,7 @@
 import pytest
 
 from tests.errors import refused
-from tfdist.cli.start import choose_launcher, command, Job, read_hostfile
+from tfdist.cli.start import choose_launcher, command, forwarded_environ, Job, read_hostfile
 from tfdist.errors import InvalidArgumentError
 
 SCRIPT = ("train.py", "--epochs", "3")
@@ -46,8 +46,9 @@ def test_invalid_jobs(processes, hosts, facts):
         (Job(0, (), SCRIPT), BOTH, 0, "none"),
         (Job(0, (), SCRIPT), {}, 0, "none"),
         (Job(2, (), SCRIPT), BOTH, 0, "mpirun"),
-        (Job(2, (), SCRIPT), BOTH, 2, "horovodrun"),
-        (Job(2, (), SCRIPT), {"mpirun": True}, 2, "tensorflow"),
+        (Job(2, (), SCRIPT), BOTH, 2, "mpirun"),
+        (Job(2, (), SCRIPT), {"horovodrun": True, "nccl": True}, 2, "horovodrun"),
+        (Job(2, (), SCRIPT), {"horovodrun": True}, 2, "tensorflow"),
         (Job(2, (), SCRIPT, "eth0"), {"mpirun": True}, 2, "mpirun"),
         (Job(2, (), SCRIPT), {"horovodrun": True}, 0, "horovodrun"),
         (Job(0, ("a",), SCRIPT), BOTH, 0, "mpirun"),
@@ -118,3 +119,8 @@ def test_root_is_allowed_by_mpirun_only():
 def test_invalid_elastic_options(settings, facts):
     with refused(InvalidArgumentError, **facts):
         Job(2, (), ("train.py",), **settings)
+
+
+def test_the_gpus_of_slurms_first_node_are_not_forwarded():
+    gpus = {"CUDA_VISIBLE_DEVICES": "2,3"}
+    assert (forwarded_environ(gpus), forwarded_environ(gpus | {"SLURM_JOB_ID": "1"})) == (gpus, {})

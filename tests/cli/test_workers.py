@@ -17,7 +17,7 @@ import pytest
 from tests.forked import forked
 from tests.harness import launch_environ, ROOT
 from tfdist.cli.start import Job
-from tfdist.cli.workers import _rank_hosts, peer_names, rank_command
+from tfdist.cli.workers import _rank_hosts, peer_names, rank_command, Workers
 from tfdist.cluster.launch import FAILED_AFTER
 
 ARGV = ("python", "train.py", "--name", "two words; $HOME")
@@ -207,3 +207,12 @@ if strategy.is_chief:
     assert "No space left" in done.stderr
     assert done.returncode == FAILED_AFTER
     assert not list(tmp_path.glob("tfdist-*"))
+
+
+def test_a_new_worker_gets_the_slot_of_the_one_that_it_replaces():
+    workers = Workers(Job(2, (), ("train.py",), min_processes=1, max_processes=3))
+    assert workers._take_slot(0) == "0/3"
+    workers._running = {"first": 0}
+    assert workers._take_slot(1) == "1/3"
+    workers._running, workers._hosts = {"second": 1}, ["localhost"] * 3
+    assert workers._take_slot(2) == "0/3"

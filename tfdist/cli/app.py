@@ -6,6 +6,7 @@ from tfdist.cli.check import check
 from tfdist.cli.member.command import member
 from tfdist.cli.plan import plan
 from tfdist.cli.run import run
+from tfdist.cli.selftest.command import selftest
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, help="Tools for distributed training with tfdist.")
 app.command()(check)
@@ -14,3 +15,4 @@ _TAKES_SCRIPT = {"allow_interspersed_args": False, "ignore_unknown_options": Tru
 app.command(context_settings=_TAKES_SCRIPT)(run)
 app.command(context_settings=_TAKES_SCRIPT)(member)
 app.command()(plan)
+app.command()(selftest)

@@ -71,6 +71,9 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
 
 
 def _machine(facts: Facts) -> Iterator[Finding]:
+    if facts.expects_gpus and not any("GPU" in device for device in facts.devices):
+        what = "The driver has GPUs, but TensorFlow finds none: training would run on the CPU."
+        yield Finding("failure", what, "pip install '.[gpu]'   # in place of tensorflow-cpu; or CUDA_VISIBLE_DEVICES=-1")
     if not facts.name_resolves:
         what = "This host's name does not resolve to an address, which Gloo needs."
         yield Finding("failure", what, 'echo "127.0.1.1 $(hostname)" | sudo tee -a /etc/hosts')

@@ -6,15 +6,21 @@ Rank 0 prints one line, RESULT_PREFIX followed by JSON.
 """
 
 import json
+import os
 import pathlib
 import statistics
 import sys
 import time
-from typing import TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
 
+from tfdist.cluster.driver import expects_gpus
+from tfdist.cluster.launch import COLLECTIVES
 from tfdist.comm.backends.communicator import Communicator, create_communicator
+
+if TYPE_CHECKING:
+    from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 RESULT_PREFIX = "tfdist-probe "
 _SUM_BYTES = 2**23
@@ -51,32 +57,41 @@ def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> li
     ]
 
 
-def probe(communicator: Communicator) -> ProbeResult:
-    """Times a few all-reduces, and checks their result."""
-    import tensorflow as tf
-
+def probe(communicator: Communicator, strategy: "HierarchicalStrategy | None" = None) -> ProbeResult:
+    """Times a few all-reduces, and checks their result; given a strategy, on its devices and by the path of its gradients."""
     control, backend = communicator
-    expected = control.size * (control.size + 1) / 2
-    values = tf.fill([_SUM_BYTES // 4], np.float32(control.rank + 1))
-    times_s = []
-    for index in range(_REPEATS):
-        control.all_gather_array(np.zeros([1], np.int64))
-        start_s = time.perf_counter()
-        total = backend.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
-        times_s.append(time.perf_counter() - start_s)
+    if strategy is None:
+        times_s, is_right = _time_backend(communicator)
+    else:
+        from tfdist.cli.selftest.speed import time_all_reduce
+
+        times_s, is_right = time_all_reduce(strategy, _SUM_BYTES, _REPEATS)
     sum_s = statistics.median(times_s)
     line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
     lines = control.all_gather_array(line).tobytes().splitlines()
     return {
         "engine": backend.name,
-        "sums_by": _library(backend.name),
+        "sums_by": "NCCL" if strategy and "(NCCL)" in strategy.gradient_path else _library(backend.name),
         "ranks": control.size,
-        "sum_is_right": bool((total == expected).all()),
+        "sum_is_right": is_right,
         "sum_s": sum_s,
         "sum_bytes": _SUM_BYTES,
         "bytes_per_s": 2 * (control.size - 1) / control.size * _SUM_BYTES / sum_s,
         "hosts": dict(zip(control.all_gather_host_names(), map(json.loads, lines), strict=True)),
     }
+
+
+def _time_backend(communicator: Communicator) -> tuple[list[float], bool]:
+    import tensorflow as tf
+
+    control, backend = communicator
+    values, times_s = tf.fill([_SUM_BYTES // 4], np.float32(control.rank + 1)), []
+    for index in range(_REPEATS):
+        control.all_gather_array(np.zeros([1], np.int64))
+        start_s = time.perf_counter()
+        total = backend.all_reduce([values], f"tfdist.probe.{index}")[0].numpy()
+        times_s.append(time.perf_counter() - start_s)
+    return times_s, bool((total == control.size * (control.size + 1) / 2).all())
 
 
 def _library(backend: str) -> str:
@@ -96,8 +111,13 @@ def _read(path: pathlib.Path) -> str:
 
 def main() -> None:
     """Runs on each rank."""
+    strategy = None
+    if expects_gpus(os.environ) or os.environ.get(COLLECTIVES) == "device":  # a strategy gives each rank its own GPUs
+        from tfdist.strategy.hierarchical import HierarchicalStrategy
+
+        strategy = HierarchicalStrategy()
     communicator = create_communicator()
-    result = probe(communicator)
+    result = probe(communicator, strategy)
     if communicator.control.rank == 0:
         sys.stdout.write(RESULT_PREFIX + json.dumps(result) + "\n")
 

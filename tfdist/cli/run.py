@@ -17,6 +17,7 @@ from tfdist.cli.follow import follow, remove_stale_session
 from tfdist.cli.places import first_hosts
 from tfdist.cli.start import choose_launcher, command, Job, read_hostfile, remarks, script_argv
 from tfdist.cluster.backends import LAUNCHERS
+from tfdist.cluster.driver import count_gpus
 from tfdist.cluster.launch import KEY
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError
@@ -57,7 +58,7 @@ def run(
         if host_script and not names:
             names, processes = first_hosts(host_script, processes, min_processes, max_processes)
         job = Job(processes, names, tuple(argv), interface, ssh_port, min_processes, max_processes, host_script, patience_s)
-        chosen = _choose(job, launcher)
+        chosen = choose(job, launcher)
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
@@ -68,12 +69,14 @@ def run(
         typer.echo(json.dumps({"launcher": chosen, "processes": job.size, "command": start, "environ": variables}, indent=1))
         return
     typer.echo("+ " + shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start]), err=True)
-    for remark in remarks(job, _read_script(job), os.cpu_count() or 1, _count_gpus()):
+    for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
         typer.echo(remark, err=True)
     environ = {**os.environ, **variables}
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
         typer.echo(f"WARNING: {KEY} is not passed on: horovodrun would expose it to every user of a host.", err=True)
+    if chosen == "horovodrun" and job.hosts and "SLURM_JOB_ID" in environ:
+        environ.pop("CUDA_VISIBLE_DEVICES", None)  # it forwards everything, and these are the GPUs of the first node only
     if dry_run:
         return
     if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
@@ -122,9 +125,11 @@ def installed() -> dict[str, bool]:
     return {name: bool(find_program(name) and importlib.util.find_spec(entry.package)) for name, entry in LAUNCHERS.items()}
 
 
-def _choose(job: Job, launcher: str) -> str:
+def choose(job: Job, launcher: str) -> str:
+    """Resolves "auto", and refuses a launcher that cannot start the job."""
     if launcher == "auto":
-        launcher = choose_launcher(job, installed(), _count_gpus())
+        gpus = count_gpus()
+        launcher = choose_launcher(job, installed() | {"nccl": bool(gpus) and _horovod_has_nccl()}, gpus)
     if launcher not in ("none", *LAUNCHERS):
         raise InvalidArgumentError(f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.", launcher=launcher)
     if job.min_processes and launcher not in ("tensorflow", "mpirun"):
@@ -141,6 +146,8 @@ def _choose(job: Job, launcher: str) -> str:
     return launcher
 
 
-def _count_gpus() -> int:
-    # Not by TensorFlow, which would take the GPUs' memory before the job does.
-    return sum(1 for _ in pathlib.Path("/proc/driver/nvidia/gpus").glob("*"))
+def _horovod_has_nccl() -> bool:
+    """By the symbols of its library; importing it would take seconds."""
+    spec = importlib.util.find_spec("horovod")
+    libraries = pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so") if spec and spec.origin else ()
+    return any(b"ncclAllReduce" in library.read_bytes() for library in libraries)

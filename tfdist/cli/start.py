@@ -80,13 +80,16 @@ def read_hostfile(text: str) -> tuple[str, ...]:
 
 
 def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
-    """The best installed launcher; "tensorflow", which needs nothing installed, comes last."""
+    """The best installed launcher; "tensorflow", which needs nothing installed, comes last.
+
+    `works` says whether each launcher is installed, and under "nccl" whether Horovod was built with it.
+    """
     if job.min_processes:
         return "tensorflow"  # other launchers end all processes when one fails
     if job.size == 1 and not job.hosts:
         return "none"
-    # GPUs use NCCL, through Horovod or TensorFlow (which takes no --interface); MPI copies gradients through host memory.
-    order = ("mpirun", "horovodrun") if not gpus else ("horovodrun", "mpirun") if job.interface else ("horovodrun",)
+    # On GPUs, TensorFlow's NCCL serves every launcher but horovodrun, which has to bring its own.
+    order = ("mpirun", "horovodrun") if not gpus or works.get("nccl") or job.interface else ("mpirun",)
     return next((launcher for launcher in order if works.get(launcher)), "tensorflow")
 
 
@@ -149,4 +152,5 @@ def script_argv(argv: Sequence[str], python: str) -> list[str]:
 
 def forwarded_environ(environ: Mapping[str, str]) -> dict[str, str]:
     """The environment variables to forward to other hosts."""
-    return {name: environ[name] for name in sorted(environ) if name.startswith(_FORWARDED) and name != KEY}
+    own = (KEY, "CUDA_VISIBLE_DEVICES") if "SLURM_JOB_ID" in environ else (KEY,)  # Slurm's are the GPUs of the first node only
+    return {name: environ[name] for name in sorted(environ) if name.startswith(_FORWARDED) and name not in own}

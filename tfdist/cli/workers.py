@@ -22,7 +22,18 @@ from collections.abc import Sequence
 from tfdist.cli.places import discover, HostPool
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.start import forwarded_environ, Job
-from tfdist.cluster.launch import FAILED_AFTER, JOINING, KEY, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, PATIENCE, secret, TOO_FEW
+from tfdist.cluster.launch import (
+    FAILED_AFTER,
+    JOINING,
+    KEY,
+    LEFT_OUT,
+    LOCAL_SLOT,
+    MIN_RANKS,
+    NOBODY_LEFT,
+    PATIENCE,
+    secret,
+    TOO_FEW,
+)
 from tfdist.comm.backends.tcp.ports import free_ports
 
 _GRACE_S = 3.0  # for other ranks to report their own failure
@@ -70,10 +81,12 @@ def _rank_hosts(job: Job) -> list[str]:
     return [name for name, slots in job.slots for _ in range(slots)][: job.size] or ["localhost"] * job.size
 
 
-def rank_command(job: Job, hosts: Sequence[str], ports: Sequence[int], rank: int) -> tuple[list[str], dict[str, str]]:
-    """The command line and environment variables of one rank, given the hosts and ports of all."""
+def rank_command(
+    job: Job, hosts: Sequence[str], ports: Sequence[int], rank: int, slot: str = ""
+) -> tuple[list[str], dict[str, str]]:
+    """The command line and environment variables of one rank, given the hosts and ports of all, and its `LOCAL_SLOT`."""
     addresses = [f"{name}:{port}" for name, port in zip(peer_names(job, hosts), ports, strict=True)]
-    variables = worker_environ(addresses, rank, is_joining=rank >= job.size)
+    variables = worker_environ(addresses, rank, is_joining=rank >= job.size) | ({LOCAL_SLOT: slot} if slot else {})
     if hosts[rank] in _local_names():
         return list(job.argv), variables
     port = ["-p", str(job.ssh_port)] if job.ssh_port else []
@@ -108,6 +121,7 @@ class Workers:
         self._job, self._stop_signals = job, list[int]()
         self._running: dict[subprocess.Popen[bytes], int] = {}
         self._codes: list[int] = []
+        self._slots: dict[int, int] = {}
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
         self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
@@ -143,7 +157,7 @@ class Workers:
         return code if code >= 0 else 128 - code
 
     def _start(self, rank: int) -> None:
-        argv, variables = rank_command(self._job, self._hosts, self._ports, rank)
+        argv, variables = rank_command(self._job, self._hosts, self._ports, rank, self._take_slot(rank))
         process = subprocess.Popen(
             argv, env={**os.environ, **variables}, stdin=subprocess.PIPE, start_new_session=True, preexec_fn=end_with_parent
         )
@@ -152,6 +166,16 @@ class Workers:
             with contextlib.suppress(OSError):  # ssh has exited, which `_reap` will notice
                 process.stdin.write(f"{secret(os.environ)}\n".encode())  # type: ignore[union-attr]
                 process.stdin.flush()  # type: ignore[union-attr]
+
+    def _take_slot(self, rank: int) -> str:
+        """The first slot of its host that no running process has; "" where no worker can join."""
+        if not self._job.max_processes:
+            return ""
+        host = self._hosts[rank]
+        taken = {self._slots[other] for other in self._running.values() if self._hosts[other] == host}
+        self._slots[rank] = slot = min(set(range(len(taken) + 1)) - taken)
+        count = max(slot + 1, min(self._pool.slots.get(host, 0), self._job.max_processes), _rank_hosts(self._job).count(host))
+        return f"{slot}/{count}"
 
     def _reap(self) -> None:
         for process in [process for process in self._running if process.poll() is not None]:

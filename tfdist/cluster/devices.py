@@ -1,9 +1,12 @@
 """Device discovery and selection, by short names such as "GPU:0"."""
 
+import os
 from collections.abc import Sequence
 
 import tensorflow as tf
+from tensorflow.python.eager import context
 
+from tfdist.cluster.driver import accessible_gpus
 from tfdist.cluster.topology import device_share
 from tfdist.errors import InvalidArgumentError
 
@@ -34,14 +37,59 @@ def default_devices() -> list[str]:
     return known_devices("GPU") or known_devices("CPU")
 
 
-def share_gpus(local_rank: int, local_size: int) -> None:
-    """Makes only this process's share of the host's GPUs visible, with memory growth; call it before TensorFlow uses one."""
-    gpus = tf.config.list_physical_devices("GPU")
-    mine = [gpus[index] for index in device_share(len(gpus), local_rank, local_size)] if gpus else []
-    if mine:
-        tf.config.set_visible_devices(mine, "GPU")
-    for gpu in mine:
-        tf.config.experimental.set_memory_growth(gpu, True)
+def has_started() -> bool:
+    """Whether TensorFlow has created its devices, after which they cannot be configured."""
+    return context.context()._context_handle is not None
+
+
+def gpu_identity() -> str:
+    """Names the GPUs that this process can use; processes of a host with the same name have to share them.
+
+    Launchers assign GPUs by CUDA_VISIBLE_DEVICES, as Ray does, or by cgroups, in which each task's first GPU is number 0.
+    """
+    visible = [gpu.name for gpu in tf.config.get_visible_devices("GPU")]
+    return repr((os.environ.get("CUDA_VISIBLE_DEVICES"), accessible_gpus(), visible))
+
+
+def share_gpus(local_rank: int, local_size: int) -> range:
+    """Hides the GPUs of other processes; returns the indices of this one's among the logical GPUs that TensorFlow will have.
+
+    What the user has hidden stays hidden. Once TensorFlow has started nothing can be hidden, and the others are only left unused.
+    """
+    gpus = tf.config.get_visible_devices("GPU")
+    if not gpus:
+        return range(0)
+    if has_started():
+        return device_share(_count_logical(gpus), local_rank, local_size)
+    mine = [gpus[index] for index in device_share(len(gpus), local_rank, local_size)]
+    _show_only(mine)
+    return range(_count_logical(mine))
+
+
+def _count_logical(gpus: list[tf.config.PhysicalDevice]) -> int:
+    return sum(len(tf.config.get_logical_device_configuration(gpu) or [gpu]) for gpu in gpus)
+
+
+def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
+    """Prepares the GPUs that the user has named; returns the names that they have afterwards, since TensorFlow counts from 0."""
+    gpus, short = tf.config.get_visible_devices("GPU"), [short_name(name) for name in names]
+    if has_started() or any(map(tf.config.get_logical_device_configuration, gpus)):
+        return short
+    named = {name: gpu for index, gpu in enumerate(gpus) if (name := f"GPU:{index}") in short}
+    if not hides_others or not named or len(named) < len(short):  # `find_devices` refuses wrong names
+        _show_only(gpus)
+        return short
+    _show_only(list(named.values()))
+    return [f"GPU:{list(named).index(name)}" for name in short]
+
+
+def _show_only(gpus: list[tf.config.PhysicalDevice]) -> None:
+    """Also turns memory growth on, unless the user has set a memory limit or has turned it off."""
+    tf.config.set_visible_devices(gpus, "GPU")
+    has_limit = any(map(tf.config.get_logical_device_configuration, gpus))
+    if not has_limit and False not in map(tf.config.experimental.get_memory_growth, gpus):
+        for gpu in gpus:
+            tf.config.experimental.set_memory_growth(gpu, True)
 
 
 def find_devices(names: Sequence[str]) -> list[str]:

@@ -15,12 +15,24 @@ PATIENCE = "TFDIST_DROP_SLOW_S"  # how long a straggler may keep the others wait
 JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
 SAVES = "TFDIST_SAVES"  # a file that the chief creates when it exits after training, so that no other rank saves for it
 SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
+COLLECTIVES = "TFDIST_COLLECTIVES"  # "device" or "host"; by default the first on GPUs, and the second on CPUs
+LOCAL_SLOT = "TFDIST_LOCAL_SLOT"  # which share of its host's GPUs a process of an elastic job takes, as "1/4"
 KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 # Exit codes.
 TOO_FEW = 75  # too few ranks remain: a restart may help
 NOBODY_LEFT = 69  # a joining worker found no rank to join
 FAILED_AFTER = 70  # the chief failed after training, and may not have saved
 LEFT_OUT = 76  # the other ranks have evicted this process
+
+
+def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
+    """The slot on its host that the launcher has given this process, and the number of slots; None if it has given none."""
+    slot, _, count = environ.get(LOCAL_SLOT, "").partition("/")
+    if not slot:
+        return None
+    if not (slot.isdecimal() and count.isdecimal() and int(slot) < int(count)):
+        raise InvalidArgumentError(f"{LOCAL_SLOT} must be a slot and the number of slots, as 0/2.", slot=environ[LOCAL_SLOT])
+    return int(slot), int(count)
 
 
 def secret(environ: Mapping[str, str]) -> str:

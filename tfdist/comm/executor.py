@@ -13,13 +13,15 @@ import tensorflow as tf
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.graph_state import distinct, graph_state
+from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
-from tfdist.comm.reducers.base import BucketReducer, Message, Steps, sum_copies
+from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies, host_variable, size_bytes
+from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
 from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
@@ -28,7 +30,6 @@ _Result = TypeVar("_Result")
 # A smaller message is bound by latency, not by bandwidth.
 _WORTH_COMPRESSING_BYTES = 16 * 2**10
 _SMALL_BYTES = 32 * 2**10
-_CONTROL_FLOW_GRAPHS = ("CondBranchFuncGraph", "WhileBodyFuncGraph", "WhileCondFuncGraph")
 
 
 class Executor:
@@ -47,6 +48,8 @@ class Executor:
     compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
 
     Attributes:
+        local: Sums over the devices of this rank.
+        host_reducer: The exact all-reduce through host memory.
         overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs more than overlap gains.
         clock: Times what is traced while it is set.
@@ -64,6 +67,7 @@ class Executor:
         small_reducer: BucketReducer | None = None,
     ) -> None:
         self._backend, self._coordinator, self._fusion_bytes = backend, coordinator, fusion_bytes
+        self.local, self.host_reducer = LocalDevices(), exact_reducer
         self.overlaps = self.fills_buckets = False
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
@@ -96,8 +100,9 @@ class Executor:
 
         if tf.executing_eagerly():
             return tf.constant(exchange(np.asarray(value), np.asarray(fingerprint)))
-        numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
-        total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
+        with tf.device("CPU:0"):
+            numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
+            total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
         total.set_shape([])
         graph_state()["barrier"] = total
         return total
@@ -105,8 +110,8 @@ class Executor:
     @functools.cached_property
     def background(self) -> BackgroundReducer:
         """The reducer for arrays that are all-reduced beside the steps."""
-        by_host = getattr(self._exact_reducer, "by_host", self._exact_reducer)
-        return by_host if isinstance(by_host, BackgroundReducer) else BackgroundReducer(BlockingAllReduce(self._backend))
+        reducer = self.host_reducer
+        return reducer if isinstance(reducer, BackgroundReducer) else BackgroundReducer(BlockingAllReduce(self._backend.host))
 
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
@@ -115,14 +120,15 @@ class Executor:
     def all_reduce(self, values: list[Copies], state: ReducerState | None = None) -> list[tf.Tensor]:
         """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
         if self._backend.is_alone or not values:
-            return sum_copies(values)
+            return self.local.all_reduce(values)
         return self._timed([copies[0] for copies in values], lambda: self._all_reduce_when_due(values, state))
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, by rank."""
         if self._backend.is_alone:
             return tensor
-        return self._timed([tensor], lambda: self._send(lambda name: self._backend.all_gather(tensor, name), "gather"))
+        with tf.device(self.local.first):
+            return self._timed([tensor], lambda: self._send(lambda name: self._backend.all_gather(tensor, name), "gather"))
 
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         return send() if self.clock is None or tf.executing_eagerly() else self.clock.sending(values, send)
@@ -132,8 +138,8 @@ class Executor:
         start_step = self._compressed_reducer.start_step
         if state is None or not start_step:
             return self._all_reduce(values, state)
-        steps = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1)
-        is_due = steps > start_step
+        with tf.device("CPU:0"):
+            is_due = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1) > start_step
         return list(tf.cond(is_due, lambda: self._all_reduce(values, state), lambda: self._all_reduce(values, None)))
 
     def _all_reduce(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
@@ -162,7 +168,7 @@ class Executor:
 
     def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
-            return collective(on_wire, [owners[index] for index in bucket])
+            return (yield from collective(self.local.all_reduce(on_wire), [owners[index] for index in bucket]))
 
         def plan(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int) -> list[list[int]]:
             return plan_owner_buckets(sizes_bytes, dtypes, owners, full_bytes(sum(sizes_bytes), fusion_bytes))
@@ -173,15 +179,18 @@ class Executor:
         self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]]
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
-        on_wire = [[_cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
+        on_wire = [[cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
         firsts = [copies[0] for copies in on_wire]
         buckets = plan([size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets)
-        found = self._run([steps(number, indices, [on_wire[index] for index in indices]) for number, indices in enumerate(buckets)])
+        with tf.device(self.local.first):
+            found = self._run(
+                [steps(number, bucket, [on_wire[index] for index in bucket]) for number, bucket in enumerate(buckets)]
+            )
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
-        return [None if result is None else tf.cast(result, dtype) for result, dtype in given]
+        return [None if result is None else cast(result, dtype) for result, dtype in given]
 
     def _run(self, buckets: list[Steps]) -> list[list[tf.Tensor]]:
         """Interleaves the buckets: the first message of a new one, then the next message of each active one."""
@@ -191,7 +200,7 @@ class Executor:
         gate = []  # precedes the first bucket, whose preparation may start to send
         if not tf.executing_eagerly():
             with outside_xla():
-                gate = [self._graph_barrier("reduce"), *([self._token.read_value()] if self._backend.in_order else [])]
+                gate = [self._graph_barrier("reduce"), *([self._read_token()] if self._backend.in_order else [])]
         waiting, active = list(range(len(buckets))), list[int]()
         while waiting or active:
             active = waiting[:1] + active
@@ -224,13 +233,14 @@ class Executor:
             return send(f"tfdist.{kind}.eager")
         barrier, notes = self._graph_barrier(kind), graph_state()
         number = notes["sent"] = notes.get("sent", 0) + 1
-        with tf.control_dependencies([barrier]), _distinct(number), outside_xla():
+        with tf.control_dependencies([barrier]), distinct(number), outside_xla():
             if in_order or self._backend.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
             result = send(f"tfdist.{kind}.{number}")
         # A backend's operation may not be stateful: a rank that ignores its result would prune it, and the others would hang.
         with outside_xla():
             used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
+        with outside_xla(), tf.device("CPU:0"):
             keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
             # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
             with tf.control_dependencies([keep_alive]):
@@ -243,11 +253,15 @@ class Executor:
         return graph_state()["barrier"]
 
     def _in_order(self, operation: Callable[[], _Result]) -> _Result:
-        with outside_xla(), tf.control_dependencies([self._token.read_value()]):
+        with outside_xla(), tf.control_dependencies([self._read_token()]):
             result = operation()
-        with outside_xla(), tf.control_dependencies(tf.nest.flatten(result)):
+        with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(tf.nest.flatten(result)):
             self._token.assign_add(1)
         return result
+
+    def _read_token(self) -> tf.Tensor:
+        with tf.device("CPU:0"):
+            return self._token.read_value()
 
     def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
         """The dtype in which the backend adds: float32 for halves, which would overflow, and which some backends add slowly."""
@@ -256,25 +270,13 @@ class Executor:
         return tf.float32 if dtype.is_floating else tf.int64
 
 
-def create_local_executor() -> Executor:
+def create_local_executor(local: LocalDevices | None = None) -> Executor:
     """An executor whose collectives stay within this process."""
     control, backend = connect(None)
     reducer = NativeReducer(backend, packed=False)
-    return Executor(backend, Coordinator(control), 0, reducer, reducer)
-
-
-def _cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
-    with tf.device(tensor.device):
-        return tf.cast(tensor, dtype)
-
-
-def _distinct(number: int) -> contextlib.AbstractContextManager[None]:
-    """Keeps the operations of a collective from being merged with those of an equal one.
-
-    Horovod's are not marked as stateful. A rank whose graph had merged two all-gathers of one tensor would run only one of them,
-    and a rank that was traced with other shapes would wait for the second.
-    """
-    return tf.compat.v1.get_default_graph()._attr_scope({"_tfdist_collective": tf.compat.v1.AttrValue(i=number)})
+    executor = Executor(backend, Coordinator(control), 0, reducer, reducer)
+    executor.local = local or executor.local
+    return executor
 
 
 def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
@@ -283,20 +285,6 @@ def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]
         return steps.send(reply), []
     except StopIteration as end:
         return None, end.value
-
-
-def graph_state() -> dict[str, Any]:
-    """State about the graph that is being built, which lives as long as the graph.
-
-    Branches and loop bodies share that of the enclosing graph: its barrier covers them, and message names stay unique.
-    """
-    graph = tf.compat.v1.get_default_graph()
-    while type(graph).__name__ in _CONTROL_FLOW_GRAPHS:
-        graph = graph.outer_graph
-    notes: list[dict[str, Any]] = graph.get_collection_ref("tfdist")
-    if not notes:
-        notes.append({})
-    return notes[0]
 
 
 def _are_known(tensors: list[tf.Tensor]) -> bool:

@@ -6,7 +6,8 @@ from typing import TypeVar
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.python.distribute import cross_device_utils
+from tensorflow.python.distribute import cross_device_ops, distribute_utils
+from tensorflow.python.distribute.values import Mirrored
 
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -18,8 +19,9 @@ from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable, merge_duplicates
+from tfdist.comm.tensors import Copies, copies_of, gather_strings, Gradient, host_variable, merge_duplicates
 from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.xla.placement import short_name
 from tfdist.xla.scopes import Outside, outside_xla
 
 _Batch = TypeVar("_Batch")
@@ -43,7 +45,7 @@ class ProcessGroup:
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         self._control, self._backend = communicator
-        self._global_executor, self._local_executor = executor, create_local_executor()
+        self._global_executor, self._local_executor = executor, create_local_executor(executor.local)
         self.global_world, self.first_random_stream = world, world.first_replica
         self._fingerprint, self._shards = host_variable(0, tf.int64), host_variable([*world.parts, world.num_replicas], tf.int64)
 
@@ -79,7 +81,8 @@ class ProcessGroup:
         """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks may change."""
         if not self.global_world.is_elastic:
             return self.active_world.parts, self.active_world.num_replicas
-        *shards, num_replicas = tf.unstack(self._shards.read_value())
+        with tf.device("CPU:0"):
+            *shards, num_replicas = tf.unstack(self._shards.read_value())
         return shards, num_replicas
 
     def split(self, groups: Sequence[Sequence[int]]) -> Subgroup:
@@ -96,7 +99,7 @@ class ProcessGroup:
 
     def step_barrier(self, purpose: Purpose, samples: tf.Tensor) -> tf.Tensor:
         """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size."""
-        with outside_xla():
+        with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
@@ -149,11 +152,27 @@ class ProcessGroup:
     def _all_reduce_sparse(self, copies: Copies, merges: bool) -> tf.IndexedSlices:
         merge = merge_duplicates if merges else lambda slices: slices
         with tf.device(copies[0].device):
-            local = merge(cross_device_utils.aggregate_tensors_or_indexed_slices(copies, tf.add_n))
+            local = copies[0]
+            if len(copies) > 1:
+                values = self._executor.local.concatenate([copy.values for copy in copies])
+                local = tf.IndexedSlices(values, tf.concat([copy.indices for copy in copies], 0), local.dense_shape)
+            local = merge(local)
         if not self.active_world.has_peers:
             return local
         values, indices = self._executor.all_gather(local.values), self._executor.all_gather(local.indices)
-        return merge(tf.IndexedSlices(values, indices, local.dense_shape))
+        with tf.device(self._executor.local.first):
+            return merge(tf.IndexedSlices(values, indices, local.dense_shape))
+
+    def sum_locally(self, values: list[Copies]) -> list[tf.Tensor]:
+        """Sums each dense value over this rank's devices."""
+        return self._executor.local.all_reduce(values)
+
+    def mirror(self, totals: Sequence[Gradient | None], destinations: Sequence[object]) -> list[Mirrored | Gradient | None]:
+        """Each value on the devices of its destination, a variable or a distributed value; None stays None."""
+        given = [total.values if isinstance(total, tf.IndexedSlices) else total for total in totals]
+        found = iter(self._executor.local.broadcast([tensor for tensor in given if tensor is not None]))
+        pairs = zip(totals, destinations, strict=True)
+        return [None if total is None else _mirrored(total, copies_of(next(found)), to) for total, to in pairs]
 
     def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Each value as its owner has it."""
@@ -210,6 +229,16 @@ class ProcessGroup:
         """Reads a batch; while steps are timed, this counts as input time."""
         clock = self._executor.clock
         return next_batch() if clock is None else clock.reading(next_batch)
+
+
+def _mirrored(total: Gradient, copies: list[tf.Tensor] | None, destination: object) -> Mirrored | Gradient:
+    """Takes the copies that a collective has made, if they are on the right devices; else TensorFlow copies."""
+    devices = [] if copies is None else list(map(short_name, cross_device_ops.get_devices_from(destination)))
+    if copies is None or devices != [short_name(copy.device) for copy in copies]:
+        return cross_device_ops.simple_broadcast(total, destination, always_mirrored=True)
+    if isinstance(total, tf.IndexedSlices):
+        copies = [tf.IndexedSlices(copy, total.indices, total.dense_shape) for copy in copies]
+    return distribute_utils.regroup(tuple(copies), wrap_class=Mirrored)
 
 
 class LocalGroup(ProcessGroup):

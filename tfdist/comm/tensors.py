@@ -1,6 +1,6 @@
 """Helpers for dense and sparse gradients, and for other values of replicas."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import tensorflow as tf
@@ -23,6 +23,29 @@ def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
 def size_bytes(tensor: tf.Tensor | tf.TensorSpec) -> int:
     """The static size of a tensor; 0 if it is unknown."""
     return int(tensor.shape.num_elements() or 0) * int(tensor.dtype.size)
+
+
+def with_copies(copies: Sequence[tf.Tensor]) -> tf.Tensor:
+    """The first of a collective's equal results, with a note of those on the other devices."""
+    if len(copies) > 1:
+        copies[0].tfdist_copies = list(copies)
+    return copies[0]
+
+
+def copies_of(total: Gradient) -> list[tf.Tensor] | None:
+    """The copies of a sum on all devices of this rank, if a collective has left it there."""
+    return getattr(total, "tfdist_copies", None)
+
+
+def cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
+    """Casts a tensor and its copies, each on its device."""
+    if tensor.dtype == dtype:
+        return tensor
+    results = []
+    for copy in copies_of(tensor) or [tensor]:
+        with tf.device(copy.device):
+            results.append(tf.cast(copy, dtype))
+    return with_copies(results)
 
 
 def scale(value: Gradient, factor: float | tf.Tensor) -> Gradient:

@@ -76,7 +76,9 @@ def count_samples(batch: object) -> tf.Tensor:
             return component.nrows(tf.int64)
         if _has_batch_axis(component):
             # A constant where the size is static: TensorFlow does not fold an element of `tf.shape`.
-            return tf.shape(component, tf.int64)[0] if component.shape[0] is None else tf.constant(component.shape[0], tf.int64)
+            shape = tf.shape(component, tf.int64) if component.shape[0] is None else None
+            with tf.device("CPU:0"):  # where TensorFlow keeps the shape of a GPU's tensor too
+                return tf.constant(component.shape[0], tf.int64) if shape is None else shape[0]
     return None
 
 

@@ -158,10 +158,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             totals = self.runner.all_reduce(weighted)
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             totals = [mean(total, self.group.world.num_replicas) for total in totals]
-        return [
-            cross_device_ops.simple_broadcast(total, to, always_mirrored=True)
-            for total, to in zip(totals, destinations, strict=True)
-        ]
+        return self.group.mirror(totals, destinations)
 
     def _reduce_to(self, reduce_op: tf.distribute.ReduceOp, value: tf.Tensor, destinations: object, options: object) -> object:
         if not self._world.has_peers:

@@ -226,7 +226,8 @@ class DGC(LocalOptimizer):
         self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor, density: tf.Tensor
     ) -> None:
         def subtract(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
-            coordinates = tf.transpose(tf.unravel_index(indices, weights.shape))
+            sizes = np.array(weights.shape, np.int64)  # `tf.unravel_index` has no GPU kernel
+            coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
             weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
 
         offset = tf.cast(self.iterations_now(), tf.int32)
@@ -235,7 +236,7 @@ class DGC(LocalOptimizer):
         received = split(runner_of(distribution).exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
         for (indices, values), variable in zip(received, variables, strict=True):
             if self.momentum_correction:
-                change = tf.cast(rate, values.dtype) * values
+                (change,) = group_of(distribution).mirror([tf.cast(rate, values.dtype) * values], [unwrap(variable)])
                 distribution.extended.update(unwrap(variable), subtract, args=(indices, change), group=False)
             else:
                 total = tf.scatter_nd(indices[:, None], values, [unwrap(variable).shape.num_elements()])
@@ -258,7 +259,7 @@ class DGC(LocalOptimizer):
     def _update_dense(
         self, distribution: tf.distribute.Strategy, variable: tf.Variable, total: tf.Tensor, rate: tf.Tensor, *, with_momentum: bool
     ) -> None:
-        velocity = self.slot("velocity", variable)
+        velocity, (total,) = self.slot("velocity", variable), group_of(distribution).mirror([total], [unwrap(variable)])
 
         def update(weights: tf.Variable, velocity: tf.Variable, total: tf.Tensor) -> None:
             total = tf.reshape(total, weights.shape)

@@ -112,11 +112,13 @@ class OptimizerSharding(PartitionedUpdater):
             places += [owner] if owner != SPLIT_BY_ROWS else range(len(pieces))
             values += pieces
         found = self._group.broadcast_from(values, places)
-        for variable, part in zip(variables, parts, strict=True):
-            is_split = part.stop - part.start > 1
-            for copy in copies(variable) if is_split or places[part.start] != self.place else ():
+        are_split = [part.stop - part.start > 1 for part in parts]
+        changed = [index for index, part in enumerate(parts) if are_split[index] or places[part.start] != self.place]
+        news = self._group.mirror([tf.concat(found[parts[index]], 0) for index in changed], [variables[index] for index in changed])
+        for index, new in zip(changed, news, strict=True):
+            for copy, value in zip(copies(variables[index]), self._runner.context.copies(new), strict=True):
                 with tf.device(copy.device):
-                    fill(copy, tf.concat(found[part], 0)) if is_split else copy.assign(found[part.start])
+                    fill(copy, value) if are_split[index] else copy.assign(value)
 
     def _pieces(self, variable: tf.Variable) -> list[Gradient]:
         """This rank's rows, and placeholders for those of the other ranks."""
@@ -187,9 +189,13 @@ def _size_bytes(variable: tf.Variable) -> int:
 
 
 def _each_copy(value: Gradient | tf.distribute.DistributedValues, change: Callable[..., tf.Tensor]) -> Gradient:
-    if isinstance(value, tf.distribute.DistributedValues):
-        return distribute_utils.regroup(tuple(change(copy) for copy in value.values))
-    return change(value)
+    if not isinstance(value, tf.distribute.DistributedValues):
+        return change(value)
+    changed = []
+    for copy in value.values:
+        with tf.device(copy.device):
+            changed.append(change(copy))
+    return distribute_utils.regroup(tuple(changed))
 
 
 def _take(gradient: Gradient, rows: slice, all_rows: int) -> tf.Tensor:

@@ -1,13 +1,13 @@
 """The step context: how much of the global batch each replica has, for the code that runs inside a step."""
 
 import contextlib
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
 from tfdist._compat.calls import current_call
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.comm.reducers.base import sum_copies
 from tfdist.comm.tensors import Copies, Gradient, scale
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label
@@ -93,9 +93,9 @@ class StepContext:
         if step is None or step.is_accumulated:
             return copies
         if step.averages and is_gradient:
-            return [scale(copy, share) for copy, share in zip(copies, self.shares(), strict=False)]
+            return _on_own_devices(scale, copies, self.shares())
         if step.shards is not None:
-            return [zero_if_empty(copy, shard) for copy, shard in zip(copies, step.shards, strict=False)]
+            return _on_own_devices(zero_if_empty, copies, step.shards)
         return copies
 
     def for_accumulation(self, gradients: list[Gradient]) -> list[Gradient]:
@@ -108,10 +108,19 @@ class StepContext:
 
     def sum_on_devices(self, gradients: list[Gradient]) -> list[tf.Tensor]:
         """The dense sum of each weighted gradient over this rank's replicas."""
-        return sum_copies([[tf.convert_to_tensor(copy) for copy in self.weighted(each)] for each in gradients])
+        return self.group.sum_locally([_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients])
 
     def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
         """In here this rank's only replica has this share of the batch; for a step that shards the batch itself."""
         if self.step is None:
             return contextlib.nullcontext()
         return self.step.having(shards=[BatchShard.of_share(self.group.world.num_replicas, share)])
+
+
+def _on_own_devices(function: Callable[..., Gradient], copies: Copies, *others: Sequence[object]) -> Copies:
+    """Maps over the replicas' copies. Operations without a device would all be placed on the first GPU."""
+    results = []
+    for copy, *arguments in zip(copies, *others, strict=False):
+        with tf.device(copy.device):
+            results.append(function(copy, *arguments))
+    return results

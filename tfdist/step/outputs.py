@@ -1,12 +1,13 @@
 """The publish phase: reduces what replicas return, and their metrics and statistics."""
 
+import itertools
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 import tensorflow as tf
 
 from tfdist._compat.variables import unwrap
-from tfdist.comm.tensors import Copies, Gradient, scale
+from tfdist.comm.tensors import Copies, copies_of, Gradient, scale
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
@@ -67,22 +68,23 @@ def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -
     written = [v for v in step.written.values() if context.group.active_world.has_peers or v.aggregation != _SUM]
     if not written:
         return
-    sums = [[_sum_copies(variable, context)] for variable in written]
-    for variable, value in zip(written, all_reduce(sums), strict=True):
+    totals = all_reduce([_weighted_copies(variable, context) for variable in written])
+    for variable, value in zip(written, totals, strict=True):
         if variable.aggregation == _SUM:
             variable.tfdist_total.assign(value)
             continue
-        for copy in variable.values:
+        for copy, own in zip(variable.values, copies_of(value) or itertools.repeat(value), strict=False):
             with tf.device(copy.device):
-                copy.assign(value)
+                copy.assign(own)
 
 
-def _sum_copies(variable: tf.Variable, context: StepContext) -> tf.Tensor:
-    copies = [copy.read_value() for copy in variable.values]
-    if variable.aggregation != _SUM:
-        weights = context.shares()
-        if context.group.is_isolated:  # the whole rank may be without samples
-            weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
-        # A replica without samples has weight 0, and may hold NaN.
-        copies = [tf.math.multiply_no_nan(c, tf.cast(w, c.dtype)) for c, w in zip(copies, weights, strict=True)]
-    return tf.add_n(copies)
+def _weighted_copies(variable: tf.Variable, context: StepContext) -> Copies:
+    if variable.aggregation == _SUM:
+        return [copy.read_value() for copy in variable.values]
+    weights, copies = context.shares(), []
+    if context.group.is_isolated:  # the whole rank may be without samples
+        weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
+    for copy, weight in zip(variable.values, weights, strict=True):
+        with tf.device(copy.device):  # a replica without samples has weight 0, and may hold NaN
+            copies.append(tf.math.multiply_no_nan(copy.read_value(), tf.cast(weight, copy.dtype)))
+    return copies

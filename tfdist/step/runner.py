@@ -15,7 +15,7 @@ from tfdist._compat.calls import current_call, mentions_replicas, passes_whole_b
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.executor import graph_state
+from tfdist.comm.graph_state import graph_state
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -158,24 +158,26 @@ class StepRunner:
         if not (passes_whole_batch(call) or (batch and (is_client or self.inputs.reads_global_batches(call)))):
             return batch
         batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
-        if not is_client and self.options.checks_input:
-            self.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
-        shards, num_replicas = self.group.local_shards()
-        return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
+        with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
+            if not is_client and self.options.checks_input:
+                self.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+            shards, num_replicas = self.group.local_shards()
+            return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
 
     def _count_samples(self, step: Step, batch: Batch, kwargs: Keywords) -> None:
         """Learns each local replica's share of the global batch."""
         world = self.group.active_world
         counts = [count_samples(distribute_utils.select_replica(i, (batch, kwargs))) for i in range(world.num_local)]
         is_known = None not in counts
-        total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
-        if world.has_peers:
-            total = self.group.step_barrier(step.describe, total)
-        if self.group.is_isolated:
-            self.sync.record_samples(total if is_known else 1)
-        step.samples, step.counts = (total, counts) if is_known else (None, None)
-        if is_known and (world.has_peers or not _are_equal_constants(counts)):
-            step.shards = [BatchShard.create(world.num_replicas, count, total) for count in counts]
+        with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
+            total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
+            if world.has_peers:
+                total = self.group.step_barrier(step.describe, total)
+            if self.group.is_isolated:
+                self.sync.record_samples(total if is_known else 1)
+            step.samples, step.counts = (total, counts) if is_known else (None, None)
+            if is_known and (world.has_peers or not _are_equal_constants(counts)):
+                step.shards = [BatchShard.create(world.num_replicas, count, total) for count in counts]
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch; called across replicas.

@@ -12,34 +12,29 @@ from tfdist.arguments import check_known
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.backends.communicator import Communicator, create_communicator
+from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
-from tfdist.comm.executor import Executor
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.comm.reducers.base import BucketReducer
-from tfdist.comm.reducers.nccl import NcclReducer
-from tfdist.comm.reducers.selection import ALGORITHMS, create_compressed_reducer, create_owner_reducer, create_reducer
-from tfdist.comm.reducers.small import SmallReducer
+from tfdist.comm.reducers.selection import ALGORITHMS
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
 from tfdist.data.datasets.global_input import InputCheck
-from tfdist.data.datasets.iterator import are_gpus
 from tfdist.data.diagnosis import explain_difference
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
-from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.step.runner import StepOptions, StepRunner
+from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
+from tfdist.strategy.gradient_path import GradientPath, Library
 from tfdist.strategy.preflight import versions
 from tfdist.sync.base import Sync
 from tfdist.sync.policies.registry import policy_for
 
 _log = logging.getLogger(__name__)
-_HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,6 +90,7 @@ class Assembly(NamedTuple):
     devices: Devices
     settings: dict[str, object]
     """What must be equal on all ranks."""
+    gradient_path: str
 
 
 def assemble(options: Options) -> Assembly:
@@ -114,21 +110,15 @@ def assemble(options: Options) -> Assembly:
     coordinator.compare("HierarchicalStrategy", {"strategy": settings})
 
     topology, sync = devices.topology, options.sync
-    exact, compressed = _reducers(communicator, devices, options)
+    groups = shard_groups(topology, options.shard_optimizer)
+    reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, groups)
+    executor = create_executor(communicator, coordinator, devices, reduction)
     # Federated clients are simulated in one process too.
     if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
         notice(_log, "There is only one process: sync=%s does nothing.", type(sync).__name__)
         sync = None
     if sync is not None:
-        check_compatible({**features, Feature.COMPRESSION: compressed is not exact and options.compression})
-    groups = shard_groups(topology, options.shard_optimizer)
-    to_owners = create_owner_reducer(backend, topology, groups) if groups else None
-    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
-    # Not in an elastic job: a worker that joins from another host would plan other buckets.
-    fills = backend.name == "horovod" and topology.num_hosts == 1 and not are_gpus(devices.own) and not backend.is_elastic
-    fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
-    executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, SmallReducer(backend))
-    executor.overlaps, executor.fills_buckets = topology.num_hosts > 1, fills
+        check_compatible({**features, Feature.COMPRESSION: executor.compresses and options.compression})
     world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
     step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
@@ -139,27 +129,29 @@ def assemble(options: Options) -> Assembly:
     if options.pipelined > 1:
         runner.updater = StageRanks(runner, backend, options.pipelined)
     if backend.is_elastic:
-        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, exact, options.algorithm)
+        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, executor.host_reducer, options.algorithm)
     if sync is not None:
         runner.sync = policy = policy_for(sync)(sync, runner)
         runner.state.register("sync", policy)
     synchronize_process_settings(world, control, coordinator)
     if isinstance(runner.recovery, ElasticRecovery):
         runner.recovery.share_start()
-    return Assembly(runner, coordinator, devices, settings)
+    return Assembly(runner, coordinator, devices, settings, _report_path(devices, backend, options, control.rank))
 
 
-def _reducers(connected: Communicator, devices: Devices, options: Options) -> tuple[BucketReducer, BucketReducer]:
-    """The exact all-reduce, and the one for gradients; without compression they are the same."""
-    topology, algorithm, compression = devices.topology, options.algorithm, options.compression
-    exact = by_host = create_reducer(connected, topology, algorithm, on_gpus=any("GPU" in device for device in devices.own))
-    if devices.gpus_are_connected and algorithm in ("auto", "engine"):
-        exact = NcclReducer(devices.replicas, topology.size, by_host)
-    if compression != "none" and topology.num_hosts > 1:
-        return exact, create_compressed_reducer(connected.backend, topology, compression, by_host)
-    if compression != "none" and connected.control.rank == 0:
-        notice(_log, "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing.", compression)
-    return exact, exact
+def _report_path(devices: Devices, backend: Backend, options: Options, rank: int) -> str:
+    """The line that says how gradients travel; rank 0 logs it, unless it is the usual way between CPUs."""
+    on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
+    if options.features(backend).get(Feature.BACKGROUND_SYNC):
+        on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
+    if getattr(options.sync, "scope", None) == "hosts":
+        on_host.append("the all-reduce within a host")
+    is_slow, line = describe_path(devices, backend.name, options.algorithm, on_host)
+    if rank == 0 and is_slow:
+        _log.warning("%s", line)
+    elif rank == 0 and devices.path != GradientPath(Library.HOST):
+        notice(_log, "%s", line)
+    return line
 
 
 def _settings(options: Options, backend: Backend) -> dict[str, object]:

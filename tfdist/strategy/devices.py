@@ -1,5 +1,6 @@
-"""Device assignment: the devices of each rank, and TensorFlow's connection between the GPUs of several processes."""
+"""Device assignment: the devices of each rank, and TensorFlow's connection between those of several processes."""
 
+import logging
 import os
 import zlib
 from collections.abc import Sequence
@@ -10,18 +11,24 @@ import tensorflow as tf
 from tensorflow.core.protobuf import tensorflow_server_pb2
 from tensorflow.python.eager import context
 
-from tfdist.cluster.devices import default_devices, find_devices, share_gpus
+from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus
+from tfdist.cluster.driver import expects_gpus
+from tfdist.cluster.launch import local_slot
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.coordinator import Coordinator
-from tfdist.errors import UnsupportedError, UsageError
+from tfdist.errors import UnsupportedError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
 from tfdist.strategy.checks import check_same_device_type
+from tfdist.strategy.gradient_path import choose_path, GradientPath
 
+_log = logging.getLogger(__name__)
 _LEADER = "/job:worker/replica:0/task:0"
+_claimed: dict[tuple[str, ...] | None, list[str]] = {}
+"""The names that `devices` had after the GPUs were claimed: that happens once in a process, and may renumber them."""
 
 
 class Devices(NamedTuple):
@@ -30,66 +37,79 @@ class Devices(NamedTuple):
     own: list[str]
     replicas: list[str]
     topology: Topology
-    gpus_are_connected: bool
-    """Whether TensorFlow has connected the GPUs of all processes."""
+    path: GradientPath
 
 
 def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
-    """Assigns GPUs early, for backends whose first message initializes TensorFlow.
-
-    Each process takes GPUs by its local rank, as scripts for Horovod do, unless its launcher has assigned some: then it sees fewer
-    than there are processes.
-    """
+    """Assigns GPUs early, by the local rank, for backends whose first message initializes TensorFlow."""
     if backend.local_rank_and_size is None:
         return
     place, processes = backend.local_rank_and_size
     prepare_tensorflow(processes)
-    if devices is None:
-        has_own = "CUDA_VISIBLE_DEVICES" in os.environ and len(tf.config.list_physical_devices("GPU")) < processes
-        share_gpus(*((0, 1) if has_own else (place, processes)))
+    _claim(devices, *((0, 1) if _has_own_gpus(processes) else (place, processes)))
 
 
 def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool) -> Devices:
     """Finds the devices of all ranks, which must match; in a pipeline, only a process's first device counts as a replica."""
-    hosts = connected.control.all_gather_host_names()
-    gpus_are_connected = needs_gpu_cluster(connected.backend)
-    check_same_device_type(coordinator.gather("look for GPUs", int(gpus_are_connected)))
-    own = find_own_devices(connected, hosts, devices, gpus_are_connected)
+    control, backend = connected
+    hosts = control.all_gather_host_names()
+    prepare_tensorflow(hosts.count(hosts[control.rank]))
+    names = _claim(devices, *place_among_sharers(control, hosts, is_elastic=backend.is_elastic))
+    on_gpus = isinstance(names, list | tuple) and any("GPU" in name.upper() for name in names)
+    check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
+    if not tf.config.list_physical_devices("GPU") and expects_gpus(os.environ):
+        _log.warning(
+            "THIS HOST HAS GPUS, BUT TENSORFLOW FINDS NONE, so rank %d trains on the CPU. Install 'tfdist[gpu]', and run "
+            "`tfdist check`; or set CUDA_VISIBLE_DEVICES=-1 if the CPU is meant.",
+            control.rank,
+        )
+    is_connected = context.context()._collective_ops_server_def is not None
+    can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_connected or not has_started())))
+    path = choose_path(backend, os.environ, on_gpus=on_gpus, can_connect=can_connect)
+    if path.connects and not is_connected:
+        connect_devices(control, backend.hosts or (hosts if len(set(hosts)) > 1 else ["127.0.0.1"] * len(hosts)))
+    own = find_devices(names) if names or devices is not None else default_devices()
     replicas = own[:1] if pipelined else own
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
     if len(set(topology.devices)) > 1:
         raise UnsupportedError("Every rank must have the same number of devices.", devices_by_rank=topology.devices)
-    return Devices(own, replicas, topology, gpus_are_connected)
+    return Devices(own, replicas, topology, path)
 
 
-def find_own_devices(connected: Communicator, hosts: tuple[str, ...], devices: list[str] | None, connects: bool) -> list[str]:
-    """This process's devices: those that the user named, or its share of the GPUs that it has in common with others on its host."""
-    control, backend = connected
-    prepare_tensorflow(hosts.count(hosts[control.rank]))
-    # Launchers that assign GPUs to each process, such as Ray, set this variable.
-    visible = control.all_gather_array(np.array([zlib.crc32(os.environ.get("CUDA_VISIBLE_DEVICES", "").encode())]))
-    places = list(zip(hosts, visible, strict=True))
+def place_among_sharers(control: ControlPlane, hosts: Sequence[str], *, is_elastic: bool) -> tuple[int, int]:
+    """This process's place among those of its host that see the same GPUs, and their number."""
+    identities = control.all_gather_array(np.array([zlib.crc32(gpu_identity().encode())]))
+    places = list(zip(hosts, identities, strict=True))
     sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
-    if devices is None and backend.local_rank_and_size is None:
-        share_gpus(sharing.index(control.rank), len(sharing))
-    if connects:
-        connect_devices(control, backend.hosts)
-    return default_devices() if devices is None else find_devices(devices)
+    # A worker that joins later cannot ask the others yet, so in an elastic job the launcher says which share is free.
+    slot = local_slot(os.environ) if is_elastic else None
+    if slot is not None:
+        return (0, 1) if _has_own_gpus(slot[1]) else slot
+    return sharing.index(control.rank), len(sharing)
 
 
-def needs_gpu_cluster(backend: Backend) -> bool:
-    """Whether there are GPUs that TensorFlow should connect, since the backend would copy gradients to the host."""
-    return bool(backend.hosts) and bool(tf.config.list_physical_devices("GPU"))
+def _has_own_gpus(processes: int) -> bool:
+    """Whether the launcher or the script has chosen GPUs for this process, so that it sees fewer than its host has processes."""
+    visible = tf.config.get_visible_devices("GPU")
+    were_chosen = "CUDA_VISIBLE_DEVICES" in os.environ or visible != tf.config.list_physical_devices("GPU")
+    return were_chosen and len(visible) < processes
+
+
+def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
+    """The devices that the user named, or this process's share of the GPUs; none if it has no GPU."""
+    if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
+        return [] if devices is None else devices
+    key = None if devices is None else tuple(devices)
+    if key not in _claimed and devices is None:
+        _claimed[key] = [f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))]
+    elif key not in _claimed and devices is not None:
+        _claimed[key] = claim_gpus(devices, hides_others=sharers > 1)
+    return _claimed[key]
 
 
 def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
-    """Lets TensorFlow connect the processes, as `MultiWorkerMirroredStrategy` does; once a process."""
+    """Lets TensorFlow connect the processes, as `MultiWorkerMirroredStrategy` does; once, and before it has started."""
     here = context.context()
-    if here._collective_ops_server_def is not None:
-        return
-    if here._context_handle is not None:
-        message = "TensorFlow has started, and cannot connect GPUs now: create the strategy before any tensor, dataset or model."
-        raise UsageError(message, rank=control.rank)
     ports = control.all_gather_array(np.array([free_ports(len(hosts))]))
     # The first rank of a host chooses for all ranks there, so that no two choose the same port.
     chosen = [ports[hosts.index(host)][hosts[:rank].count(host)] for rank, host in enumerate(hosts)]

@@ -100,7 +100,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             devices, communicator, fusion_bytes, compression_of(compression), algorithm, int(pipelined),
             check_input, sync, elastic, shard_optimizer, loss_reduction,
         )  # fmt: skip
-        runner, self._coordinator, found, self._settings = assemble(options)
+        runner, self._coordinator, found, self._settings, self._gradient_path = assemble(options)
         self._devices, self._pipelined = found.own, options.pipelined
         self.check_input, self.loss_reduction = check_input, loss_reduction
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
@@ -145,6 +145,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def devices(self) -> list[str]:
         """This process's devices."""
         return list(self._devices)
+
+    @property
+    def gradient_path(self) -> str:
+        """One line that names the devices, the backend, and how gradients travel; on GPUs it is logged at the start."""
+        return self._gradient_path
 
     @property
     def pipelined(self) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from tfdist.cli.member.log import Log
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.workers import end_processes, worker_environ
-from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
+from tfdist.cluster.launch import JOINED, LEFT_OUT, LOCAL_SLOT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
 from tfdist.comm.backends.tcp.ports import free_ports
 
 _log = logging.getLogger(__name__)
@@ -113,6 +113,9 @@ class Member:
         founders = self._roster.founders
         variables = worker_environ(self._roster.addresses[: max(founders, index + 1)], index, is_joining=index >= founders)
         variables |= {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
+        host = self._address.rpartition(":")[0] + ":"
+        neighbors = sorted(peer for peer in {*self._peers, self._address} if peer.startswith(host))
+        variables[LOCAL_SLOT] = os.environ.get(LOCAL_SLOT) or f"{neighbors.index(self._address)}/{len(neighbors)}"
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
             environ = {**os.environ, **variables, JOINED: str(joined)}

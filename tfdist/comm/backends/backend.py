@@ -28,7 +28,8 @@ class Backend(abc.ABC):
         has_subgroups: Whether `group` supports a subset of the ranks.
         transport: Point-to-point messages, on which plans run; None if it has none.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
-        hosts: The host of each rank, if TensorFlow is to connect the GPUs; else empty.
+        hosts: The address of each rank's host, where the launcher has given them; else empty.
+        has_gpu_kernels: Whether its own collectives take tensors on GPUs.
         local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow and fix its GPUs; else None.
     """
 
@@ -36,11 +37,17 @@ class Backend(abc.ABC):
     size: int
     in_order: bool = False
     has_subgroups: bool = False
+    has_gpu_kernels: bool = False
     transport: Transport | None = None
     members: Membership | None = None
     hosts: tuple[str, ...] = ()
     local_rank_and_size: tuple[int, int] | None = None
     sum_dtypes: frozenset[str] = frozenset({"float32", "float64", "int32", "int64"})
+
+    @property
+    def host(self) -> Backend:
+        """The backend for arrays of the host, and for other threads than the step's."""
+        return self
 
     @property
     def is_elastic(self) -> bool:

@@ -29,11 +29,12 @@ class HierarchicalReducer(BucketReducer):
 
     With a compressor each element is rounded twice, whatever the number of ranks. With error feedback a rank keeps the residuals
     of its H rows and of its summed shard. `inside` is the ranks of this host; `across` is those with this local rank on each host.
+    Given a `device`, buckets and residuals stay there.
     """
 
-    def __init__(self, inside: Subgroup, across: Subgroup, compressor: Compressor | None = None) -> None:
-        self._inside, self._across, self._compressor = inside, across, compressor
-        self._packer = Packer(inside.size * across.size * _ALIGNED_ELEMENTS)
+    def __init__(self, inside: Subgroup, across: Subgroup, compressor: Compressor | None = None, device: str = "") -> None:
+        self._inside, self._across, self._compressor, self._device = inside, across, compressor, device
+        self._packer = Packer(inside.size * across.size * _ALIGNED_ELEMENTS, on_device=bool(device))
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         packed = shard = self._packer.pack(values)
@@ -46,7 +47,7 @@ class HierarchicalReducer(BucketReducer):
             shard = yield from self._all_reduce_compressed(self._compressor, shard, length, state or ReducerState())
         if self._inside.size > 1:
             shard = yield Message(lambda name: self._inside.all_gather(shard, name))
-        return unpack(shard, [copies[0] for copies in values])
+        return unpack(shard, [copies[0] for copies in values], on_device=bool(self._device))
 
     def _all_reduce_compressed(
         self, compressor: Compressor, shard: tf.Tensor, length: int, state: ReducerState
@@ -67,7 +68,7 @@ class HierarchicalReducer(BucketReducer):
     def _encode(self, compressor: Compressor, x: tf.Tensor, state: ReducerState, name: str, shape: list[int]) -> tf.Tensor:
         if not compressor.keeps_error:
             return compressor.encode(x)
-        residual = state.variable(name, lambda: tf.zeros(shape), is_residual=True)
+        residual = state.variable(name, lambda: tf.zeros(shape), is_residual=True, device=self._device or "CPU:0")
         x = x + residual
         wire = compressor.encode(x)
         error = x - compressor.decode(wire, shape[1])

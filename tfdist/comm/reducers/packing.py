@@ -26,17 +26,18 @@ class Packer:
     ```
 
     On the host this is faster than adding each large value separately: the buffer is warm, and is not copied again. Small values,
-    and those of a compiled step, are concatenated by TensorFlow.
+    those of a compiled step, and all `on_device`, are concatenated by TensorFlow.
     """
 
-    def __init__(self, multiple: int = 1) -> None:
+    def __init__(self, multiple: int = 1, *, on_device: bool = False) -> None:
+        self._on_device = on_device
         self._multiple = multiple
         self._pool = BufferPool()
         self._no_constant = host_variable(0, tf.int32)
 
     def pack(self, values: list[Copies]) -> tf.Tensor:
         """Adds the copies of all values into one flat tensor, which may be overwritten."""
-        if _is_fused(values):
+        if _is_fused(values) or (self._on_device and _have_shapes(values)):
             return self._concatenate(values)
         packed = self.pack_then(lambda array: array, values, values[0][0].dtype)(None)
         lengths = [copies[0].shape.num_elements() for copies in values]
@@ -105,9 +106,9 @@ class Packer:
         return [*starts, -(-end // self._multiple) * self._multiple]
 
 
-def unpack(total: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
+def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) -> list[tf.Tensor]:
     """Views of the packed sums, in the shapes of some tensors."""
-    if _are_static([like]):  # an aligned slice is no copy
+    if _are_static([like]) or (on_device and _have_shapes([like])):  # an aligned slice is no copy
         lengths = [tensor.shape.num_elements() for tensor in like]
         parts = zip(aligned_offsets(lengths, total.dtype.size), lengths, like, strict=False)
         return [tf.reshape(tf.slice(total, [start], [length]), tensor.shape) for start, length, tensor in parts]
@@ -135,8 +136,11 @@ def join(tensors: Sequence[tf.Tensor]) -> tf.Tensor:
 
 def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
     """Undoes `join`, given tensors of the original shapes."""
-    parts = tf.split(total, [tensor.shape.num_elements() for tensor in like])
-    return [tf.reshape(part, tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+    shapes = [tensor.shape if tensor.shape.is_fully_defined() else tf.shape(tensor) for tensor in like]
+    parts = tf.split(
+        total, [tensor.shape.num_elements() if tensor.shape.is_fully_defined() else tf.size(tensor) for tensor in like]
+    )
+    return [tf.reshape(part, shape) for part, shape in zip(parts, shapes, strict=True)]
 
 
 def _is_fused(values: list[Copies]) -> bool:
@@ -146,7 +150,11 @@ def _is_fused(values: list[Copies]) -> bool:
 
 
 def _are_static(values: list[Copies]) -> bool:
-    return not tf.executing_eagerly() and all(copy.shape.is_fully_defined() for copies in values for copy in copies)
+    return not tf.executing_eagerly() and _have_shapes(values)
+
+
+def _have_shapes(values: list[Copies]) -> bool:
+    return all(copy.shape.is_fully_defined() for copies in values for copy in copies)
 
 
 def _add_up(copies: Sequence[np.ndarray], out: np.ndarray) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
+
+from tfdist.xla.placement import short_name
 
 
 class _Variable(NamedTuple):
@@ -35,7 +38,7 @@ class ReducerState:
         """
         name = f"{self._name}{name}"
         if name not in self.variables:
-            with tf.init_scope(), tf.device(device):
+            with tf.init_scope(), tf.device(device), _only_on(device):
                 initial, saved = initializer(), self._saved.pop(name, None)
                 if saved is not None and saved.shape == tuple(initial.shape):  # shards for another number of hosts are dropped
                     initial = saved
@@ -62,3 +65,10 @@ class ReducerState:
             saved = self._saved.pop(name, None)
             fits = saved is not None and saved.shape == tuple(variable.shape)
             variable.assign(saved if fits else tf.zeros_like(variable))
+
+
+def _only_on(device: str) -> contextlib.AbstractContextManager[None]:
+    """Keeps our strategy from mirroring a variable that one replica's device uses."""
+    extended = tf.distribute.get_strategy().extended
+    is_replica = hasattr(extended, "placing_on") and short_name(device) in map(short_name, extended.worker_devices)
+    return extended.placing_on(device) if is_replica else contextlib.nullcontext()

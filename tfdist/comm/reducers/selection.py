@@ -71,12 +71,12 @@ class Planner:
 
 
 def create_compressed_reducer(
-    backend: Backend, topology: Topology, compression: str | PowerSGD, exact: BucketReducer
+    backend: Backend, topology: Topology, compression: str | PowerSGD, exact: BucketReducer, device: str = ""
 ) -> BucketReducer:
-    """The reducer that compresses between hosts."""
+    """The reducer that compresses between hosts; on a device, if one is given."""
     if isinstance(compression, PowerSGD):
         return LowRankReducer(compression, exact)
-    return HierarchicalReducer(*create_subgroups(backend, topology), COMPRESSORS[compression]())
+    return HierarchicalReducer(*create_subgroups(backend, topology), COMPRESSORS[compression](), device)
 
 
 def create_owner_reducer(backend: Backend, topology: Topology, groups: Sequence[Sequence[int]]) -> OwnerReducer:

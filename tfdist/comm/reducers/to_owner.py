@@ -5,9 +5,8 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.reducers.base import Message, Steps, sum_copies
+from tfdist.comm.reducers.base import Message, Steps
 from tfdist.comm.reducers.packing import join, split
-from tfdist.comm.tensors import Copies
 
 
 class OwnerReducer:
@@ -26,9 +25,9 @@ class OwnerReducer:
     def __init__(self, group: Subgroup, across: Subgroup | None = None) -> None:
         self._group, self._across = group, across
 
-    def to_owners(self, values: list[Copies], owners: Sequence[int]) -> Steps:
-        """Sums the copies of each value over all ranks; None for the values that other ranks own."""
-        shards = self._shards(sum_copies(values), owners)
+    def to_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> Steps:
+        """Sums each value over all ranks; None for the values that other ranks own."""
+        shards = self._shards(values, owners)
         packed = join([value for shard in shards for value in shard])
         shard = yield Message(lambda name: self._group.reduce_scatter(packed, name), packed)
         across = self._across
@@ -37,13 +36,12 @@ class OwnerReducer:
         owned = iter(split(shard, shards[self._group.rank]))
         return [next(owned) if owner == self._group.rank else None for owner in owners]
 
-    def from_owners(self, values: list[Copies], owners: Sequence[int]) -> Steps:
+    def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> Steps:
         """Each value as its owner has it; other ranks supply only its shape and dtype."""
-        firsts = [copies[0] for copies in values]
-        shards = self._shards(firsts, owners)
+        shards = self._shards(values, owners)
         *owned, zeros = shards[self._group.rank]
         # Horovod's operations are not stateful: with a constant input, TensorFlow would run them only once.
-        shard = join([*owned, zeros]) if owned else tf.fill(zeros.shape, tf.reshape(firsts[0], [-1])[0])
+        shard = join([*owned, zeros]) if owned else tf.fill(zeros.shape, tf.reshape(values[0], [-1])[0])
         gathered = yield Message(lambda name: self._group.all_gather(shard, name), shard)
         # One split: TensorFlow copies what it splits, so splitting by rank first would copy all weights once more.
         pieces = iter(split(gathered, [value for shard in shards for value in shard]))

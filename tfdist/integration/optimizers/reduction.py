@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
-from tensorflow.python.distribute import cross_device_ops
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
-from tfdist.comm.process_group import is_ours
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.accumulation import accumulate_in_keras
@@ -41,21 +40,14 @@ def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[G
     runner = runner_of(strategy)
     if current_call() is None or not runner.updater.is_partitioned:
         return _all_reduce(strategy, pairs)
-    return _mirrored(runner.exchange(pairs, to_owners=True), pairs)
+    return runner.group.mirror(runner.exchange(pairs, to_owners=True), [variable for _, variable in pairs])
 
 
 def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
-    if is_ours(strategy) and are_weights([variable for _, variable in pairs]):
-        return _mirrored(runner_of(strategy).exchange(pairs), pairs)
+    variables = [variable for _, variable in pairs]
+    if is_ours(strategy) and are_weights(variables):
+        return group_of(strategy).mirror(runner_of(strategy).exchange(pairs), variables)
     return strategy.extended.batch_reduce_to(tf.distribute.ReduceOp.SUM, pairs)
-
-
-def _mirrored(totals: Sequence[Gradient | None], pairs: Pairs) -> list[Gradient | None]:
-    """Copies each total to the devices of its variable."""
-    found = zip(totals, pairs, strict=True)
-    return [
-        None if total is None else cross_device_ops.simple_broadcast(total, to, always_mirrored=True) for total, (_, to) in found
-    ]
 
 
 def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> Pairs:

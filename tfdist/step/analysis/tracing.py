@@ -9,7 +9,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.user_code import has_unbuilt_layers
-from tfdist.comm.executor import graph_state
+from tfdist.comm.graph_state import graph_state
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form

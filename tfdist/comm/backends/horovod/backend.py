@@ -41,6 +41,7 @@ class HorovodBackend(Backend):
 
     def __init__(self, hvd: ModuleType, control: ControlPlane) -> None:
         self._hvd, self.control = hvd, control
+        self.has_gpu_kernels = bool(hvd.nccl_built())
         self.has_subgroups = os.environ.get("HOROVOD_DYNAMIC_PROCESS_SETS") == "1"
 
     @functools.cached_property
@@ -57,11 +58,13 @@ class HorovodBackend(Backend):
         return [self._hvd.allreduce(tensor, name=f"{name}.{index}", **common) for index, tensor in enumerate(sent)]
 
     def all_reduce_small(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        if tf.config.list_physical_devices("GPU"):
+        if self.has_gpu_kernels and tf.config.get_visible_devices("GPU"):
             return super().all_reduce_small(tensor, name)
         return call_on_host(self.control.all_reduce_array, tensor, name, tensor.shape)
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        if tensor.dtype == tf.bfloat16:  # Horovod has no kernel for it
+            return tf.cast(self.all_gather(tf.cast(tensor, tf.float32), name), tensor.dtype)
         return self._hvd.allgather(self._no_constant(tensor), name=name, ignore_name_scope=True)
 
     def _no_constant(self, tensor: tf.Tensor) -> tf.Tensor:

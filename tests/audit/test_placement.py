@@ -1,0 +1,69 @@
+"""Training through the device backend equals one process, and on GPUs its gradients would stay there.
+
+Each layout has one more logical CPU than replicas: the first stands for the host.
+"""
+
+import os
+import sys
+from unittest import mock
+
+import keras
+import pytest
+import tensorflow as tf
+
+from tests.audit.programs import PROGRAMS, run_and_audit
+from tests.harness import Layout, on_ranks
+from tfdist.comm.reducers import device
+from tfdist.step import context
+
+pytestmark = pytest.mark.skipif(keras.__version__ < "3", reason="the stored kernels are those of the current stack")
+BETWEEN_RANKS = ("hierarchical", "fp16", "bf16", "int8", "powersgd", "sharding")
+
+
+def audit_all():
+    """What `make audit` runs on each rank."""
+    is_alone, wanted = "TF_CONFIG" not in os.environ, os.environ["TFDIST_TEST_AUDIT"]
+    for name in (name for name in PROGRAMS if not (is_alone and name in BETWEEN_RANKS) and (not wanted or name in wanted)):
+        for is_custom in (False, True):
+            audit = run_and_audit(name, is_custom=is_custom)
+            if is_alone or '"index": 0' in os.environ["TF_CONFIG"]:
+                step = "custom step" if is_custom else "Keras's step"
+                sys.stdout.write(f"audit {name:16}{step:14}{len(audit.waits)} waits for the host\n")
+                sys.stdout.write("".join(f"audit     FAULT {fault}\n" for fault in dict.fromkeys(audit.faults)))
+                if wanted:
+                    sys.stdout.write("".join(f"audit     waits for {wait}\n" for wait in sorted(audit.waits)))
+
+
+def assert_on_devices(name, waits, **options):
+    audit = run_and_audit(name, **options)
+    assert not audit.faults, (name, audit.faults)
+    assert waits is None or len(audit.waits) == waits, (name, audit.waits)
+
+
+@on_ranks(Layout(2, 3, "tensorflow"))
+def test_two_processes_with_two_devices():
+    assert_on_devices("plain", 1, is_custom=True)
+    for name in ("xla", "int8", "sharding"):
+        assert_on_devices(name, 1)
+    assert_on_devices("embedding", None)
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
+def test_one_device_a_process():
+    assert_on_devices("plain", None, on_two_hosts=False)
+    assert_on_devices("hierarchical", None, on_two_hosts=False)
+    assert_on_devices("dgc", None, on_two_hosts=False)
+
+
+@on_ranks(Layout(1, 3))
+def test_one_process_and_the_audit_itself():
+    assert_on_devices("mixed precision", 1)
+    assert_on_devices("plain", 0)
+
+    def through_python(devices, values, join=device.join_on_devices):
+        return [tf.reshape(tf.numpy_function(lambda array: array, [one], one.dtype), one.shape) for one in join(devices, values)]
+
+    with mock.patch("tfdist.comm.local_devices.join_on_devices", through_python):
+        assert any("to CPU:0, for PyFunc" in fault for fault in run_and_audit("plain").faults)
+    with mock.patch.object(context, "_on_own_devices", lambda function, *lists: list(map(function, *lists))):
+        assert any("from CPU:2 to CPU:1" in fault for fault in run_and_audit("plain", is_custom=True).faults)

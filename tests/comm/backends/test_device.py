@@ -1,0 +1,100 @@
+"""The device backend on CPUs, where TensorFlow's collectives are its own ring."""
+
+import os
+import time
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.training import assert_equal_on_all_ranks, assert_same_training, dense, some_data, train
+from tfdist.cluster.launch import COLLECTIVES
+from tfdist.comm.backends.device.backend import _padded_length, DeviceBackend
+from tfdist.comm.backends.device.collectives import TIMEOUT
+
+
+def device_strategy(**options):
+    os.environ[COLLECTIVES] = "device"
+    return tfdist.HierarchicalStrategy(**options)
+
+
+@on_ranks(Layout(3, 1, "mpi"))
+def test_each_collective():
+    strategy = device_strategy()
+    group, rank = strategy.extended.group, strategy.rank
+    backend = group._executor._backend
+    assert isinstance(backend, DeviceBackend)
+    for dtype in (tf.float32, tf.bfloat16, tf.uint8, tf.int32):
+        rows = [np.arange(3 * count).reshape(count, 3) + count for count in (0, 17, 2)]
+        traced = tf.function(group.all_gather, [tf.TensorSpec([None, 3], dtype)], autograph=False)
+        for gather in (group.all_gather, traced):
+            np.testing.assert_array_equal(tf.cast(gather(tf.cast(rows[rank], dtype)), tf.int32), np.concatenate(rows))
+    assert group.all_gather(tf.zeros([rank, 0])).shape == (3, 0)
+    # One rank knows the length when it traces, and the others do not.
+    spec = tf.TensorSpec([None if rank else 4])
+    total = tf.function(lambda value: group.all_reduce([[value]])[0], [spec], autograph=False)(tf.fill([4], rank + 1.0))
+    assert total.numpy().tolist() == [6] * 4
+
+    pair, values = backend.group([(0, 2), (1,)]), tf.range(4.0) + rank
+    if rank != 1:
+        assert pair.reduce_scatter(values, "a").numpy().tolist() == [[2, 4], [6, 8]][pair.rank]
+        received = pair.all_to_all(tf.cast(tf.fill([2, 4], rank) + tf.constant([[0], [10]]), tf.uint8), "b")
+        assert received.numpy()[:, 0].tolist() == [[0, 2], [10, 12]][pair.rank]
+
+
+def normalized():
+    return keras.Sequential([keras.Input((6,)), dense(8, 1), keras.layers.BatchNormalization(synchronized=True), dense(1, 2)])
+
+
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_statistics_metrics_eager_steps_and_local_steps():
+    strategy, data, fit = device_strategy(), some_data(rows=18), {"batch_size": 8}
+    for is_eager in (False, True):
+        options = {"optimizer": keras.optimizers.SGD, "loss": lambda: "mse", "metrics": lambda: ["mae"]}
+        results = train(strategy, normalized, data, fit=fit, run_eagerly=lambda is_eager=is_eager: is_eager, **options)
+        assert_same_training(results)
+        assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
+    assert results[0][0].predict(data[0], batch_size=8, verbose=0).shape == (18, 1)
+    for sync in (tfdist.sync.LocalSGD(2), tfdist.sync.BoundedStaleness(1)):
+        found = []
+        for collectives in ("device", "host"):
+            with mock.patch.dict(os.environ, {COLLECTIVES: collectives}), tfdist.HierarchicalStrategy(sync=sync).scope():
+                model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
+                model.compile("sgd", "mse")
+            model.fit(*some_data(rows=32), batch_size=8, shuffle=False, verbose=0)
+            found.append(model.get_weights()[0])
+        np.testing.assert_allclose(*found, atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
+    if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
+        tf.zeros([2])
+    strategy = device_strategy()
+    assert "host memory, since TensorFlow had started" in strategy.gradient_path
+    assert float(strategy.reduce("SUM", strategy.run(lambda: tf.ones([])), None)) == 2
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_collective_times_out():
+    os.environ[TIMEOUT] = "3"
+    strategy = device_strategy()
+    if strategy.rank == 0:
+        with pytest.raises(tf.errors.DeadlineExceededError):
+            strategy.extended.group._executor._backend.all_reduce([tf.ones([2])], "alone")
+    else:
+        time.sleep(4)
+    strategy.extended.group.barrier(lambda: "end together")
+
+
+def test_padding_adds_an_eighth_at_most_and_has_few_lengths():
+    rows = [0, 1, 16, 17, *range(1000, 2000, 37), 10**9]
+    padded = np.array([int(_padded_length(tf.constant(count, tf.int64))) for count in rows])
+    assert (padded >= rows).all()
+    assert (padded <= np.array(rows) * 1.125 + 16).all()
+    assert not (padded % 16).any()
+    assert len(set(padded[4:-1])) <= 9

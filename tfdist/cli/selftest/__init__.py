@@ -1,0 +1,1 @@
+"""`tfdist selftest`: checks results and measures speed on the devices at hand."""

@@ -1,0 +1,101 @@
+"""`tfdist selftest`: starts the ranks, shows their results as they come, and writes the report."""
+
+import json
+import os
+import pathlib
+import platform
+import subprocess
+import threading
+from collections.abc import Callable, Sequence
+from typing import Annotated
+
+import rich.console
+import rich.markup
+import typer
+
+from tfdist.cli.facts import read_packages
+from tfdist.cli.rank import end_with_parent
+from tfdist.cli.run import choose, job_command
+from tfdist.cli.selftest.results import CHECKS, read_result, Result
+from tfdist.cli.start import Job
+from tfdist.cli.workers import end_processes
+from tfdist.cluster.launch import KEY
+
+_COLORS = {"passed": "green", "failed": "bold red", "skipped": "yellow", "measured": "dim"}
+_LOG_LINES = 200
+
+
+def selftest(
+    processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Total processes; 0: one per slot of -H.")] = 0,
+    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")] = "",
+    launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
+    interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
+    ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
+    only: Annotated[str, typer.Option(help=f"Some checks, separated by commas, out of {', '.join(CHECKS)}.")] = "",
+    report: Annotated[pathlib.Path, typer.Option(help="Where to write the report.")] = pathlib.Path("tfdist-selftest.json"),
+    timeout_s: Annotated[float, typer.Option(min=1, help="How long the whole test may take.")] = 900.0,
+) -> None:
+    """Compare each main feature with one process on your devices, and measure all-reduce bandwidth and scaling.
+
+    Exits with code 1 if a check fails. Attach the report to a bug.
+    """
+    checks = [name.strip() for name in only.split(",") if name.strip()] or list(CHECKS)
+    if unknown := sorted(set(checks) - set(CHECKS)):
+        raise typer.BadParameter(f"--only takes {', '.join(CHECKS)}. Received: {', '.join(unknown)}.")
+    try:
+        names = tuple(filter(None, hosts.split(",")))
+        job = Job(processes, names, ("-m", "tfdist.cli.selftest.rank", *checks), interface, ssh_port)
+        chosen = choose(job, launcher)
+        report.touch()
+    except (OSError, ValueError) as error:
+        raise typer.BadParameter(str(error)) from error
+    console = rich.console.Console(soft_wrap=True, highlight=False)
+
+    def show(result: Result) -> None:
+        console.print(f"[{_COLORS[result.status]}]{result.status:9}[/]{result.name:17}{rich.markup.escape(result.detail)}")
+
+    with console.status(f"Running {len(checks)} checks ..."):
+        results, log = _run(job, chosen, checks, timeout_s, show)
+    facts = {"python": platform.python_version(), "packages": read_packages(), "launcher": chosen, "processes": job.size}
+    report.write_text(json.dumps({**facts, "results": [result._asdict() for result in results], "log": log}, indent=1) + "\n")
+    failures = sum(result.status == "failed" for result in results)
+    console.print(f"{failures or 'None'} of the checks failed. The report is in {rich.markup.escape(str(report))}.")
+    raise typer.Exit(int(bool(failures)))
+
+
+def _run(
+    job: Job, launcher: str, checks: Sequence[str], timeout_s: float, show: Callable[[Result], None]
+) -> tuple[list[Result], list[str]]:
+    """The results, with a failure for a job that did not finish, and the end of its other output."""
+    argv, variables = job_command(job, launcher)
+    # horovodrun would put the key on a command line, which every user of a host can read.
+    environ = {name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY} | variables
+    results, log = list[Result](), list[str]()
+    try:
+        process = subprocess.Popen(
+            argv,
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            preexec_fn=end_with_parent,
+        )
+    except OSError as error:
+        raise typer.BadParameter(f"{argv[0]} cannot be started: {error.strerror}.") from error
+    timer = threading.Timer(timeout_s, end_processes, ([process], 0))
+    timer.daemon = True
+    timer.start()
+    with process:
+        for line in (raw.decode(errors="replace").rstrip() for raw in process.stdout or ()):
+            if (result := read_result(line)) is None:
+                log.append(line)
+            else:
+                results.append(result)
+                show(result)
+    timer.cancel()
+    missing = [name for name in checks if name not in {result.name for result in results}]
+    if missing or process.returncode:
+        last = next((line for line in reversed(log) if "Error" in line), f"no error was printed; the limit was {timeout_s:g} s")
+        results.append(Result(missing[0] if missing else "exit", "failed", f"the job ended with code {process.returncode}: {last}"))
+        show(results[-1])
+    return results, log[-_LOG_LINES:]

@@ -1,0 +1,46 @@
+"""The program that each rank of `tfdist selftest` runs; its arguments are the names of the checks."""
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+
+import tensorflow as tf
+
+from tfdist.cli.selftest.results import Result
+from tfdist.cluster.launch import COLLECTIVES, read_launch
+from tfdist.strategy.hierarchical import HierarchicalStrategy
+
+
+def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Result]:
+    """All ranks must exhaust it."""
+    from tfdist.cli.selftest import equality, speed  # they import Keras, whose import may start TensorFlow
+
+    gpus = {tf.config.experimental.get_device_details(gpu).get("device_name") for gpu in tf.config.get_visible_devices("GPU")}
+    yield Result("devices", "measured", f"{', '.join(sorted(map(str, gpus))) or 'no GPU'}; {strategy.gradient_path}")
+    for name in checks:
+        if name == "bandwidth":
+            yield from speed.bandwidth(strategy)
+        elif name == "scaling":
+            yield from speed.scaling(strategy)
+        else:
+            yield equality.check(name, strategy)
+
+
+def main() -> None:
+    """Without GPUs, logical CPUs run the code that GPUs would."""
+    tf.config.experimental.enable_tensor_float_32_execution(False)  # its rounding would hide small errors
+    if not tf.config.list_physical_devices("GPU"):
+        os.environ.setdefault(COLLECTIVES, "device")
+        launch = read_launch(os.environ)
+        count = 2 if launch is None or launch.size == 1 else 1
+        tf.config.set_logical_device_configuration(
+            tf.config.list_physical_devices("CPU")[0], [tf.config.LogicalDeviceConfiguration()] * count
+        )
+    strategy = HierarchicalStrategy()
+    for result in run(strategy, sys.argv[1:]):
+        if strategy.is_chief:
+            result.send()
+
+
+if __name__ == "__main__":
+    main()

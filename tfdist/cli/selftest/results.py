@@ -1,0 +1,28 @@
+"""What the ranks of a self-test report to its command."""
+
+import json
+import sys
+from typing import Literal, NamedTuple
+
+FEATURES = ("plain", "xla", "mixed-precision", "compression", "sharding", "lars", "dgc")
+CHECKS = (*FEATURES, "bandwidth", "scaling")
+_PREFIX = "tfdist-selftest "
+
+
+class Result(NamedTuple):
+    """The outcome of one check; "measured" is a figure, which cannot fail."""
+
+    name: str
+    status: Literal["passed", "failed", "skipped", "measured"]
+    detail: str
+
+    def send(self) -> None:
+        """Writes it to standard output."""
+        sys.stdout.write(f"{_PREFIX}{json.dumps(self)}\n")
+        sys.stdout.flush()
+
+
+def read_result(line: str) -> Result | None:
+    """The result in a line of a launcher's output, which may begin with a rank."""
+    _, prefix, rest = line.partition(_PREFIX)
+    return Result(*json.JSONDecoder().raw_decode(rest)[0]) if prefix else None

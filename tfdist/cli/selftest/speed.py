@@ -1,0 +1,102 @@
+"""Measures the all-reduce by size, and the scaling of `fit`."""
+
+import statistics
+import time
+from collections.abc import Callable, Iterator
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist.cli.selftest.equality import one_device
+from tfdist.cli.selftest.results import Result
+from tfdist.data.datasets.iterator import are_gpus
+from tfdist.strategy.hierarchical import HierarchicalStrategy
+
+_ROUNDS, _STEPS, _LAYERS = 7, 10, 4
+_SIZES_BYTES = (2**12, 2**16, 2**20, 2**24, 2**27)
+
+
+def time_all_reduce(strategy: HierarchicalStrategy, size_bytes: int, repeats: int) -> tuple[list[float], bool]:
+    """The seconds of some all-reduces over all replicas, and whether the sum is right."""
+    group, first = strategy.extended.group, strategy.rank * len(strategy.devices)
+    values = []
+    for number, device in enumerate(strategy.devices, first + 1):
+        with tf.device(device):
+            values.append(tf.fill([size_bytes // 4], float(number)))
+
+    def all_reduce(copies: list[tf.Tensor]) -> tf.Tensor:
+        placed = []
+        for device, copy in zip(strategy.devices, copies, strict=True):
+            with tf.device(device):
+                placed.append(tf.identity(copy))
+        return group.all_reduce([placed])[0]
+
+    traced, count, times_s = tf.function(all_reduce, autograph=False), strategy.topology.num_replicas, []
+    is_right = bool((traced(values).numpy() == count * (count + 1) / 2).all())
+    for _ in range(repeats):
+        group.barrier(lambda: "time an all-reduce")
+        start_s = time.perf_counter()
+        traced(values)[0].numpy()  # waits for the device
+        times_s.append(time.perf_counter() - start_s)
+    return times_s, bool(group.all_gather_stacked(np.array(is_right, np.int64)).all())
+
+
+def bandwidth(strategy: HierarchicalStrategy) -> Iterator[Result]:
+    """Bus bandwidth as NCCL's tests define it: 2 (n - 1) / n times the size, over the time."""
+    count = strategy.topology.num_replicas
+    if count == 1:
+        yield Result("bandwidth", "skipped", "there is one device")
+        return
+    for size_bytes in _SIZES_BYTES:
+        times_s, is_right = time_all_reduce(strategy, size_bytes, _ROUNDS)
+        time_s = statistics.median(times_s)
+        spread = f"{1e3 * time_s:.2f} ms ({1e3 * min(times_s):.2f} to {1e3 * max(times_s):.2f})"
+        detail = (
+            f"{size_bytes // 2**10:>7} KiB in {spread}, bus bandwidth {2e-9 * (count - 1) / count * size_bytes / time_s:.3f} GB/s"
+        )
+        yield Result("bandwidth", "measured", detail) if is_right else Result("bandwidth", "failed", f"wrong sum of {detail}")
+
+
+def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
+    """Weak scaling: each replica has the batch of one device, so the efficiency is that device's time over the strategy's."""
+    if strategy.topology.num_replicas == 1:
+        yield Result("scaling", "skipped", "there is one device")
+        return
+    size = (4096, 1024) if are_gpus(strategy.devices) else (256, 64)
+    sides = {"one device": _epoch(one_device(strategy), *size), "tfdist": _epoch(strategy, *size)}
+    if strategy.size == 1:
+        sides["MirroredStrategy"] = _epoch(tf.distribute.MirroredStrategy(strategy.devices), *size)
+    times_s = {name: list[float]() for name in sides}
+    for _ in range(_ROUNDS + 1):  # the first one traces
+        for name, epoch in sides.items():
+            times_s[name].append(epoch())
+    for name in list(sides)[1:]:
+        ratios = [alone / own for alone, own in zip(times_s["one device"][1:], times_s[name][1:], strict=True)]
+        detail = f"{name}: efficiency {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        yield Result("scaling", "measured", f"{detail}, {_LAYERS} dense layers of {size[0]}, {size[1]} samples a replica")
+    if strategy.size > 1:
+        yield Result("scaling", "skipped", "MirroredStrategy runs in one process: leave out -np and -H to compare with it")
+
+
+def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Callable[[], float]:
+    """A function that trains for an epoch, and returns its seconds. XLA is off, since MirroredStrategy cannot use it."""
+    with strategy.scope():
+        model = keras.Sequential(
+            [keras.Input((16,)), *(keras.layers.Dense(width, "relu") for _ in range(_LAYERS)), keras.layers.Dense(1)]
+        )
+        model.compile(keras.optimizers.SGD(1e-3), "mse", jit_compile=False)
+    batch_size *= strategy.num_replicas_in_sync
+    samples = np.ones((batch_size * _STEPS, 16), "float32")
+
+    def epoch() -> float:
+        moments: list[float] = []
+
+        def note(*_: object) -> None:
+            moments.append(time.perf_counter())
+
+        timer = keras.callbacks.LambdaCallback(on_epoch_begin=note, on_epoch_end=note)
+        model.fit(samples, samples[:, :1], batch_size=batch_size, shuffle=False, verbose=0, callbacks=[timer])
+        return moments[1] - moments[0]
+
+    return epoch

@@ -1,0 +1,1 @@
+"""TensorFlow's collective operations, which are NCCL's on GPUs."""

@@ -1,0 +1,105 @@
+"""TensorFlow's collective operations on a group of devices: NCCL on GPUs, and its own ring on CPUs."""
+
+import itertools
+import os
+import zlib
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+from tensorflow.python.ops import resource_variable_ops
+
+from tfdist.errors import InvalidArgumentError
+from tfdist.xla.scopes import outside_xla
+
+TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
+_FIRST_GROUP_KEY = 2**20  # TensorFlow's own strategies count from 1
+_NUM_KEYS = 2**31 - 1
+_PRIME = 1_000_003
+_SUM = {"merge_op": "Add", "final_op": "Id"}
+
+
+class Collectives:
+    """Creates the groups of a job, and keeps their collectives in one order on each device.
+
+    NCCL deadlocks if two ranks start collectives in different orders. Each takes its device's ordering token, a variable, so that
+    TensorFlow keeps the order of the program on a device, and leaves the devices independent.
+    """
+
+    _keys = itertools.count(_FIRST_GROUP_KEY)  # process-wide, as TensorFlow's group keys are
+
+    def __init__(self, devices: Sequence[str]) -> None:
+        self.devices, self.timeout_s = list(devices), _timeout_s()
+        self.tokens = {device: _token(device) for device in devices}
+
+    def group(self, devices: Sequence[str], size: int, number: int = 0, count: int = 1) -> "CollectiveGroup":
+        """Group `number` of `count` disjoint ones, which has `size` devices, of which this process has `devices`.
+
+        All processes must create their groups in the same order.
+        """
+        return CollectiveGroup(self, devices, size, list(itertools.islice(self._keys, count))[number])
+
+
+class CollectiveGroup:
+    """Collectives on flat tensors of equal lengths, one for each of this process's devices in the group.
+
+    With several such devices they must run in a graph, since each waits for the others. `name` is the same on all ranks.
+    """
+
+    def __init__(self, collectives: Collectives, devices: Sequence[str], size: int, key: int) -> None:
+        self._collectives, self.devices, self.size, self._key = collectives, list(devices), size, key
+
+    def all_reduce(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
+        return self._run(tf.raw_ops.CollectiveReduceV2, tensors, name, **_SUM)
+
+    def reduce_scatter(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
+        """Only NCCL has it."""
+        return self._run(tf.raw_ops.CollectiveReduceScatterV2, tensors, name, **_SUM)
+
+    def all_gather(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
+        return self._run(tf.raw_ops.CollectiveGatherV2, tensors, name)
+
+    def all_to_all(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
+        """Takes matrices with a row for each device."""
+        return self._run(tf.raw_ops.CollectiveAllToAllV2, tensors, name)
+
+    def _run(self, operation: Callable[..., tf.Tensor], tensors: Sequence[tf.Tensor], name: str, **options: str) -> list[tf.Tensor]:
+        results = []
+        with outside_xla():
+            instance_key = _instance_key(f"{operation.__name__} {name}", tensors[0])
+            for device, tensor in zip(self.devices, tensors, strict=True):
+                with tf.device(device):
+                    result = operation(
+                        input=tensor,
+                        group_size=self.size,
+                        group_key=self._key,
+                        instance_key=instance_key,
+                        ordering_token=[self._collectives.tokens[device].handle],
+                        communication_hint="nccl",  # CPUs ignore it
+                        timeout_seconds=self._collectives.timeout_s,
+                        **options,
+                    )
+                results.append(result)
+        return results
+
+
+def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
+    """TensorFlow ties a key to one shape and dtype. It is the same whether or not a rank knows the length when it traces."""
+    start, length = zlib.crc32(f"{name} {tensor.dtype.name}".encode()), tensor.shape.num_elements()
+    if length is not None:
+        return (start + _PRIME * int(length)) % _NUM_KEYS
+    length = tf.size(tensor, tf.int64)
+    with tf.device("CPU:0"):
+        return tf.cast((start + _PRIME * length) % _NUM_KEYS, tf.int32)
+
+
+def _token(device: str) -> tf.Variable:
+    with tf.init_scope(), tf.device(device):
+        return resource_variable_ops.ResourceVariable(0.0, trainable=False)
+
+
+def _timeout_s() -> float:
+    """None by default: TensorFlow would start a thread for each collective, which sleeps for that long."""
+    text = os.environ.get(TIMEOUT) or "0"
+    if not text.replace(".", "", 1).isdecimal():
+        raise InvalidArgumentError(f"{TIMEOUT} must be a number of seconds.", **{TIMEOUT: text})
+    return float(text)

@@ -1,0 +1,108 @@
+"""Sums and copies between the devices of one process."""
+
+import itertools
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+
+from tfdist.comm.backends.device.collectives import CollectiveGroup
+from tfdist.comm.reducers.base import sum_copies
+from tfdist.comm.reducers.packing import join, split
+from tfdist.comm.tensors import Copies, copies_of, size_bytes, with_copies
+from tfdist.plans.buckets import plan_gradients
+from tfdist.xla.scopes import cut_after_buckets, is_compiled
+
+_REDUCED = (tf.float32, tf.float64, tf.int64)
+
+
+class LocalDevices:
+    """Adds on the first device, from which TensorFlow copies the sum; on CPUs nothing is faster.
+
+    Attributes:
+        first: The device of what a rank computes once for its replicas; "" leaves that to TensorFlow.
+    """
+
+    first = ""
+
+    def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
+        """The sum of each value's copies."""
+        return sum_copies(values)
+
+    def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
+        """The tensors of all devices along axis 0, on the first."""
+        return tf.concat(list(tensors), 0)
+
+    def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
+        """The same tensors, where possible with a copy on each device: see `copies_of`."""
+        return tensors
+
+
+class LocalCollectives(LocalDevices):
+    """Uses collectives, after which each device has its own result. Eager code, in which they would block, does without."""
+
+    def __init__(self, group: CollectiveGroup, fusion_bytes: int) -> None:
+        self._group, self._fusion_bytes, self.first = group, fusion_bytes, group.devices[0]
+
+    def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
+        totals: dict[int, tf.Tensor] = {}
+        sent = [index for index, copies in enumerate(values) if len(copies) > 1 and self._takes(copies[0])]
+        firsts = [values[index][0] for index in sent]
+        plan = plan_gradients(list(map(size_bytes, firsts)), [first.dtype.name for first in firsts], self._fusion_bytes)
+        values, buckets = list(values), [[sent[position] for position in bucket] for bucket in plan]
+        if is_compiled():
+            cut_after_buckets(values, buckets)
+        for bucket in buckets:
+            packed = join_on_devices(self._group.devices, [values[index] for index in bucket])
+            sums = self._group.all_reduce(packed, "tfdist.local")
+            totals |= zip(bucket, split_on_devices(sums, [values[index] for index in bucket]), strict=True)
+        return [totals[index] if index in totals else sum_copies([copies])[0] for index, copies in enumerate(values)]
+
+    def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
+        """By the all-reduce of each tensor between zeros: TensorFlow's all-gather needs equal lengths, and reorders GPUs."""
+        if len(tensors) == 1 or not self._takes(tensors[0]):
+            return super().concatenate(tensors)
+        shapes = [_on(device, tf.shape, tensor) for device, tensor in zip(self._group.devices, tensors, strict=True)]
+        padded = []
+        for index, device in enumerate(self._group.devices):
+            with tf.device(device):
+                parts = [tensors[index] if at == index else tf.zeros(shape, tensors[0].dtype) for at, shape in enumerate(shapes)]
+                padded.append([tf.concat(parts, 0)])
+        return self.all_reduce([list(itertools.chain(*padded))])[0]
+
+    def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
+        """By an all-reduce with zeros: TensorFlow's broadcast takes no ordering token."""
+        sent = [index for index, tensor in enumerate(tensors) if copies_of(tensor) is None and self._takes(tensor)]
+        values = [[tensors[i], *(_zeros_on(device, tensors[i]) for device in self._group.devices[1:])] for i in sent]
+        found = dict(zip(sent, self.all_reduce(values), strict=True))
+        return [found.get(index, tensor) for index, tensor in enumerate(tensors)]
+
+    def _takes(self, tensor: tf.Tensor) -> bool:
+        return self._group.size > 1 and not tf.executing_eagerly() and tensor.dtype in _REDUCED
+
+
+def join_on_devices(devices: Sequence[str], values: list[Copies]) -> list[tf.Tensor]:
+    """Each device's copies of a bucket as one flat tensor, which is never empty: a collective would refuse that."""
+    packed = []
+    for device, copies in zip(devices, zip(*values, strict=True), strict=True):
+        with tf.device(device):
+            packed.append(join([*copies, tf.zeros([1], copies[0].dtype)]))
+    return packed
+
+
+def split_on_devices(totals: Sequence[tf.Tensor], values: list[Copies]) -> list[tf.Tensor]:
+    """Undoes `join_on_devices`; returns the first device's results, with their copies."""
+    parts = []
+    for total, like in zip(totals, zip(*values, strict=True), strict=True):
+        with tf.device(total.device):
+            parts.append(split(total, [*like, tf.zeros([1])])[:-1])
+    return [with_copies(copies) for copies in zip(*parts, strict=True)]
+
+
+def _zeros_on(device: str, like: tf.Tensor) -> tf.Tensor:
+    shape = like.shape if like.shape.is_fully_defined() else _on(like.device, tf.shape, like)
+    return _on(device, tf.zeros, shape, like.dtype)
+
+
+def _on(device: str, operation: Callable[..., tf.Tensor], *arguments: object) -> tf.Tensor:
+    with tf.device(device):
+        return operation(*arguments)

@@ -1,0 +1,44 @@
+"""The all-reduces whose gradients stay on their devices."""
+
+import tensorflow as tf
+
+from tfdist.comm.backends.backend import Backend
+from tfdist.comm.backends.device.collectives import CollectiveGroup
+from tfdist.comm.local_devices import join_on_devices, LocalDevices, split_on_devices
+from tfdist.comm.reducers.base import BucketReducer, Message, Steps
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
+
+
+class DeviceReducer(BucketReducer):
+    """All-reduces a bucket in one call over all devices of all ranks, each of which keeps its result; NCCL knows their topology.
+
+    Args:
+        backend: Connects the first devices of the ranks.
+        local: Adds a rank's copies before that, where `everyone` cannot be used.
+        everyone: All devices of all ranks; None under Horovod, which knows one device a process.
+    """
+
+    def __init__(self, backend: Backend, local: LocalDevices, everyone: CollectiveGroup | None) -> None:
+        self._backend, self._local, self._everyone = backend, local, everyone
+
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
+        everyone = self._everyone
+        if everyone is not None and len(values[0]) > 1 and not tf.executing_eagerly():
+            packed = join_on_devices(everyone.devices, values)
+            return split_on_devices((yield Message(lambda name: everyone.all_reduce(packed, name))), values)
+        values = [[total] for total in self._local.all_reduce(values)]
+        packed = join_on_devices([self._local.first], values)
+        totals = yield Message(lambda name: self._backend.all_reduce(packed, name))
+        return split_on_devices(totals, values)
+
+
+class AfterLocalSum(BucketReducer):
+    """Gives another reducer one copy of each value: the sum over this rank's devices."""
+
+    def __init__(self, reducer: BucketReducer, local: LocalDevices) -> None:
+        self._reducer, self._local = reducer, local
+        self.start_step, self.is_low_rank = reducer.start_step, reducer.is_low_rank
+
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
+        return (yield from self._reducer.steps([[total] for total in self._local.all_reduce(values)], state))

@@ -1,0 +1,92 @@
+"""Creates the executor of a strategy, with the backend and the reducers of its gradient path."""
+
+import logging
+from typing import NamedTuple
+
+from tfdist.cluster.notice import notice
+from tfdist.comm.backends.communicator import Communicator
+from tfdist.comm.backends.device.backend import DeviceBackend
+from tfdist.comm.backends.device.collectives import Collectives
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.executor import Executor
+from tfdist.comm.local_devices import LocalCollectives, LocalDevices
+from tfdist.comm.reducers.base import BucketReducer
+from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
+from tfdist.comm.reducers.hierarchical import HierarchicalReducer
+from tfdist.comm.reducers.selection import create_compressed_reducer, create_owner_reducer, create_reducer, create_subgroups
+from tfdist.comm.reducers.small import SmallReducer
+from tfdist.compression import PowerSGD
+from tfdist.data.datasets.iterator import are_gpus
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
+from tfdist.strategy.devices import Devices
+from tfdist.strategy.gradient_path import GradientPath, Library
+
+_log = logging.getLogger(__name__)
+_HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
+_ON_DEVICES = ("auto", "engine", "hierarchical")
+"""The algorithms that have collectives of their own; the others are plans of messages between hosts."""
+
+
+class Reduction(NamedTuple):
+    """The options that decide how gradients are reduced."""
+
+    algorithm: str
+    compression: str | PowerSGD
+    fusion_bytes: int
+    shard_groups: list[tuple[int, ...]]
+
+
+def create_executor(connected: Communicator, coordinator: Coordinator, devices: Devices, options: Reduction) -> Executor:
+    """All ranks must call it."""
+    (control, backend), topology, path, on_gpus = connected, devices.topology, devices.path, are_gpus(devices.own)
+    exact = by_host = create_reducer(connected, topology, options.algorithm, on_gpus=on_gpus)
+    small: BucketReducer = SmallReducer(backend)
+    collectives, local = Collectives(devices.replicas) if path.has_local_collectives else None, LocalDevices()
+    if collectives is not None:
+        group = collectives.group(devices.replicas, len(devices.replicas), control.rank, control.size)
+        local = LocalCollectives(group, options.fusion_bytes)
+    is_on_devices = path.between_ranks is not Library.HOST and options.algorithm in _ON_DEVICES and not backend.is_alone
+    if is_on_devices:
+        everyone = None
+        if collectives is not None and path.connects:
+            backend = DeviceBackend(backend, collectives, control.rank)
+            everyone = collectives.group(devices.replicas, topology.num_replicas)
+        local.first = devices.replicas[0]
+        exact = small = DeviceReducer(backend, local, everyone)
+        if options.algorithm == "hierarchical":
+            exact = AfterLocalSum(HierarchicalReducer(*create_subgroups(backend, topology), device=local.first), local)
+    elif collectives is not None:
+        exact, small = AfterLocalSum(exact, local), AfterLocalSum(small, local)
+
+    compressed = exact
+    if options.compression != "none" and topology.num_hosts > 1:
+        compressed = create_compressed_reducer(backend, topology, options.compression, exact, local.first if is_on_devices else "")
+        compressed = compressed if collectives is None else AfterLocalSum(compressed, local)
+    elif options.compression != "none" and control.rank == 0:
+        message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."
+        notice(_log, message, options.compression)
+    to_owners = create_owner_reducer(backend, topology, options.shard_groups) if options.shard_groups else None
+
+    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
+    # Not in an elastic job: a worker that joins from another host would plan other buckets.
+    fills = backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus and not backend.is_elastic
+    fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
+    executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
+    executor.local, executor.host_reducer = local, by_host
+    executor.overlaps, executor.fills_buckets = topology.num_hosts > 1 or is_on_devices, fills
+    return executor
+
+
+def describe_path(devices: Devices, backend: str, algorithm: str, on_host: list[str]) -> tuple[bool, str]:
+    """Whether gradients leave their devices, and a line that says how they travel; `on_host` is what else leaves them."""
+    path, topology, library = devices.path, devices.topology, "NCCL" if are_gpus(devices.own) else "a ring over CPUs"
+    start = f"{topology}; {', '.join(devices.own)} on this rank; backend {backend}; "
+    reason = path.reason or ("" if algorithm in _ON_DEVICES or topology.size == 1 else f"algorithm={algorithm!r} sends from there")
+    if topology.num_replicas == 1:
+        return False, f"{start}there are no gradients to exchange."
+    if path == GradientPath(Library.HOST):
+        return False, f"{start}gradients are reduced in host memory."
+    if reason:
+        return True, f"{start}gradients pass through host memory, since {reason}."
+    rest = f"; through host memory: {', '.join(on_host)}" if on_host else ""
+    return False, f"{start}gradients stay on the devices, and travel by {path.between_ranks.value} ({library}){rest}."

@@ -1,0 +1,56 @@
+"""Decides whether gradients stay on their devices, and by which library they travel."""
+
+import enum
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from tfdist.arguments import check_known
+from tfdist.cluster.launch import COLLECTIVES
+from tfdist.comm.backends.backend import Backend
+
+
+class Library(enum.Enum):
+    """What carries gradients between ranks."""
+
+    TENSORFLOW = "TensorFlow's collectives"
+    HOROVOD = "Horovod's collectives"
+    HOST = "host memory"
+
+
+class GradientPath(NamedTuple):
+    """How gradients travel.
+
+    Attributes:
+        between_ranks: The library between processes.
+        has_local_collectives: Whether the devices of a process use TensorFlow's collectives.
+        connects: Whether TensorFlow has to connect the processes.
+        reason: Why gradients of GPUs pass through host memory; "" if they do not.
+    """
+
+    between_ranks: Library
+    has_local_collectives: bool = False
+    connects: bool = False
+    reason: str = ""
+
+
+def choose_path(backend: Backend, environ: Mapping[str, str], *, on_gpus: bool, can_connect: bool) -> GradientPath:
+    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs, wherever it can work."""
+    wanted = environ.get(COLLECTIVES) or "auto"
+    check_known(COLLECTIVES, wanted, ("auto", "device", "host"))
+    if wanted == "host" or (wanted == "auto" and not on_gpus):
+        return GradientPath(Library.HOST, reason=f"{COLLECTIVES} is 'host'" if on_gpus else "")
+    # After a failed collective TensorFlow refuses all later ones, so a job that survives failures cannot use them.
+    is_local = not backend.is_elastic
+    if backend.is_alone:
+        return GradientPath(Library.TENSORFLOW, is_local)
+    if backend.name == "horovod" and (backend.has_gpu_kernels or not on_gpus):
+        return GradientPath(Library.HOROVOD, is_local)
+    if backend.name == "horovod":
+        reason = "Horovod was built without NCCL; build it with HOROVOD_GPU_OPERATIONS=NCCL, or use another launcher"
+    elif backend.is_elastic:
+        reason = "the job is elastic; communicator='horovod' would use NCCL"
+    elif not can_connect:
+        reason = "TensorFlow had started; create the strategy before any tensor, dataset or model"
+    else:
+        return GradientPath(Library.TENSORFLOW, is_local, connects=True)
+    return GradientPath(Library.HOST, is_local, reason=reason)
