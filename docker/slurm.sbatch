@@ -3,9 +3,9 @@
 #
 #   sbatch docker/slurm.sbatch train.py --epochs 20
 #
-# On CPUs nothing but the environment is needed: tasks find each other by what srun says. With `srun --mpi=pmix` they go by MPI,
-# if Slurm was built with PMIx. On GPUs, `tfdist run --launcher horovodrun` in place of srun's line sums by NCCL, and needs ssh
-# between the nodes; one process a GPU: --ntasks-per-node=8 --gpus-per-task=1.
+# Nothing but the environment is needed: tasks find each other by what srun says, and GPUs use NCCL. With `srun --mpi=pmix`, CPUs
+# use MPI, if Slurm was built with PMIx. For one process a GPU: --ntasks-per-node=8 --gpus-per-node=8. With --gpus-per-task=1,
+# cgroups may keep NCCL from reaching a node's other GPUs directly.
 #SBATCH --job-name=tfdist
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1

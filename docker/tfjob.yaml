@@ -36,5 +36,11 @@ spec:
                 - {name: TFDIST_START_TIMEOUT_S, value: "900"}
               ports:
                 - {name: tfjob-port, containerPort: 2222}
+              volumeMounts:
+                - {name: shared-memory, mountPath: /dev/shm}
               resources:
                 limits: {cpu: "4", memory: 8Gi}
+          volumes:
+            # Kubernetes gives 64 MiB, which is too little for NCCL between the GPUs of a pod.
+            - name: shared-memory
+              emptyDir: {medium: Memory, sizeLimit: 1Gi}
