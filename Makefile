@@ -9,7 +9,7 @@ BRIEF ?=
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -109,6 +109,13 @@ gpu-image-test: ## Build the GPU image without a GPU, about 10 minutes; needs th
 newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 minutes; needs the same
 	./tools/newcomer_test.sh
 
+audit: .venv/tested ## Train each feature through the device backend, and check that on GPUs no gradient would leave them; about 3 minutes
+	.venv/bin/python -m tests.audit
+
+audit-kernels: ## Write the extract of GPU kernels that the audit uses, from TensorFlow's CUDA wheel
+	./tools/environment.sh $(PYTHON) .venv-cuda tensorflow
+	.venv-cuda/bin/python -m tests.audit.kernels
+
 soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
 	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
 
@@ -120,4 +127,4 @@ soak: .venv/tested ## Kill training at 24 moments, on three layouts; about 9 min
 	.venv/bin/python tests/killing.py
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-peers results docs/_build
+	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-peers .venv-cuda results docs/_build
