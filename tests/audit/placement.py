@@ -15,6 +15,7 @@ import dataclasses
 import re
 from typing import NamedTuple
 
+import numpy as np
 import tensorflow as tf
 
 from tests.audit.kernels import host_arguments
@@ -122,7 +123,7 @@ def _is_large(tensor, follows_large):
 
 def _takes_one_element(op):
     """Whether it is `flat[:1]`, whose length TensorFlow does not know if `flat` may be empty."""
-    return op.type == "StridedSlice" and op.inputs[0].shape.rank == 1 and tf.get_static_value(op.inputs[2]) == [1]
+    return op.type == "StridedSlice" and op.inputs[0].shape.rank == 1 and np.array_equal(tf.get_static_value(op.inputs[2]), [1])
 
 
 def _names(op, arguments):

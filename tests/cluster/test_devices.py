@@ -154,6 +154,9 @@ def test_tasks_in_cgroups_are_told_apart_although_each_has_gpu_0(machine, monkey
 def test_a_worker_that_joins_takes_the_slot_that_its_launcher_names(machine, monkeypatch):
     monkeypatch.setenv(LOCAL_SLOT, "2/4")
     assert place_among(7, 7, is_elastic=True) == (2, 4)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
+    monkeypatch.setenv(LOCAL_SLOT, "2/8")
+    assert place_among(7, 7, is_elastic=True) == (2, 4)
     monkeypatch.setenv(LOCAL_SLOT, "4/4")
     with refused(InvalidArgumentError, slot="4/4"):
         place_among(7, 7, is_elastic=True)
@@ -166,6 +169,20 @@ def test_a_driver_without_a_gpu_in_tensorflow_is_a_warning(monkeypatch, tmp_path
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", hidden or "0")
     tfdist.HierarchicalStrategy()
     assert sum(record.levelno == logging.WARNING and "GPU" in record.getMessage() for record in caplog.records) == count
+
+
+def test_a_strategy_after_a_local_one_takes_only_its_share(machine):
+    assert len(assignment._claim(None, 0, 1)) == 4
+    machine.has_started = True
+    assert assignment._claim(None, 1, 2) == ["GPU:2", "GPU:3"]
+
+
+def test_what_nccl_refuses(machine):
+    control = types.SimpleNamespace(rank=0, all_gather_array=lambda array: np.array([*array, -2, *array[1:]]))
+    assert [assignment.names_same_gpu(control, ("a", "a"), names) for names in (None, ["GPU:0"])] == [False, True]
+    assert [bool(assignment._obstacle(names, is_shared=False)) for names in (["GPU:0"], ["CPU:0", "GPU:0"])] == [False, True]
+    machine.limits[GPUS[0]] = ["1 GB", "1 GB"]
+    assert assignment._obstacle(["GPU:0", "GPU:1"], is_shared=False)
 
 
 def test_a_rank_without_gpus_is_named():

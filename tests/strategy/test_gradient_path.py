@@ -10,7 +10,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.errors import InvalidArgumentError
 from tfdist.strategy.collectives import describe_path
 from tfdist.strategy.devices import Devices
-from tfdist.strategy.gradient_path import choose_path, Library
+from tfdist.strategy.gradient_path import choose_path, GradientPath, Library
 
 
 def backend(name="mpi", **changes):
@@ -45,3 +45,8 @@ def test_the_switch():
     assert (library("", False), library("device", False), library("host", True)) == (Library.HOST, Library.TENSORFLOW, Library.HOST)
     with refused(InvalidArgumentError, TFDIST_COLLECTIVES="nccl"):
         library("nccl", True)
+
+
+def test_devices_that_nccl_refuses_use_no_collective():
+    path = choose_path(backend(), {}, on_gpus=True, can_connect=True, obstacle="shared")
+    assert path == GradientPath(Library.HOST, reason="shared")

@@ -121,7 +121,7 @@ class Workers:
         self._job, self._stop_signals = job, list[int]()
         self._running: dict[subprocess.Popen[bytes], int] = {}
         self._codes: list[int] = []
-        self._slots: dict[int, int] = {}
+        self._slots, self._num_slots = dict[int, int](), dict[str, int]()
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
         self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
@@ -174,8 +174,10 @@ class Workers:
         host = self._hosts[rank]
         taken = {self._slots[other] for other in self._running.values() if self._hosts[other] == host}
         self._slots[rank] = slot = min(set(range(len(taken) + 1)) - taken)
-        count = max(slot + 1, min(self._pool.slots.get(host, 0), self._job.max_processes), _rank_hosts(self._job).count(host))
-        return f"{slot}/{count}"
+        if not taken:  # the shares of running workers cannot shrink
+            slots = min(self._pool.slots.get(host, 0), self._job.max_processes)
+            self._num_slots[host] = max(1, slots, _rank_hosts(self._job).count(host))
+        return f"{slot}/{self._num_slots[host]}"
 
     def _reap(self) -> None:
         for process in [process for process in self._running if process.poll() is not None]:

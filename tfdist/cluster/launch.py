@@ -31,7 +31,7 @@ def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
     if not slot:
         return None
     if not (slot.isdecimal() and count.isdecimal() and int(slot) < int(count)):
-        raise InvalidArgumentError(f"{LOCAL_SLOT} must be a slot and the number of slots, as 0/2.", slot=environ[LOCAL_SLOT])
+        raise InvalidArgumentError(f"{LOCAL_SLOT} must name a free share of the GPUs, as 0/2.", slot=environ[LOCAL_SLOT])
     return int(slot), int(count)
 
 

@@ -146,6 +146,10 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
     if getattr(options.sync, "scope", None) == "hosts":
         on_host.append("the all-reduce within a host")
+    topology = devices.topology
+    num_across = topology.num_hosts if topology.is_even else topology.size
+    if isinstance(options.compression, str) and options.compression != "none" and num_across > 2 and devices.path.connects:
+        on_host.append("the first of the two compressed messages of a bucket")
     is_slow, line = describe_path(devices, backend.name, options.algorithm, on_host)
     if rank == 0 and is_slow:
         _log.warning("%s", line)

@@ -43,8 +43,7 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
     small: BucketReducer = SmallReducer(backend)
     collectives, local = Collectives(devices.replicas) if path.has_local_collectives else None, LocalDevices()
     if collectives is not None:
-        group = collectives.group(devices.replicas, len(devices.replicas), control.rank, control.size)
-        local = LocalCollectives(group, options.fusion_bytes)
+        local = LocalCollectives(collectives.local_group(), options.fusion_bytes)
     is_on_devices = path.between_ranks is not Library.HOST and options.algorithm in _ON_DEVICES and not backend.is_alone
     if is_on_devices:
         everyone = None

@@ -11,9 +11,9 @@ import tensorflow as tf
 from tensorflow.core.protobuf import tensorflow_server_pb2
 from tensorflow.python.eager import context
 
-from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus
+from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus, short_name
 from tfdist.cluster.driver import expects_gpus
-from tfdist.cluster.launch import local_slot
+from tfdist.cluster.launch import COLLECTIVES, local_slot
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
@@ -27,8 +27,9 @@ from tfdist.strategy.gradient_path import choose_path, GradientPath
 
 _log = logging.getLogger(__name__)
 _LEADER = "/job:worker/replica:0/task:0"
+_OBSTACLES = ("", "`devices` mixes CPUs and GPUs", "NCCL refuses logical GPUs of one card", "NCCL refuses a GPU of two processes")
 _claimed: dict[tuple[str, ...] | None, list[str]] = {}
-"""The names that `devices` had after the GPUs were claimed: that happens once in a process, and may renumber them."""
+"""What `devices` became when the GPUs of other processes were hidden, which happens once in a process, and renumbers the rest."""
 
 
 class Devices(NamedTuple):
@@ -54,6 +55,7 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
     control, backend = connected
     hosts = control.all_gather_host_names()
     prepare_tensorflow(hosts.count(hosts[control.rank]))
+    is_shared = not backend.is_elastic and names_same_gpu(control, hosts, devices)
     names = _claim(devices, *place_among_sharers(control, hosts, is_elastic=backend.is_elastic))
     on_gpus = isinstance(names, list | tuple) and any("GPU" in name.upper() for name in names)
     check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
@@ -65,7 +67,9 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
         )
     is_connected = context.context()._collective_ops_server_def is not None
     can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_connected or not has_started())))
-    path = choose_path(backend, os.environ, on_gpus=on_gpus, can_connect=can_connect)
+    obstacle = max(coordinator.gather("check the devices for NCCL", _obstacle(names, is_shared=is_shared) if on_gpus else 0))
+    path = choose_path(backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle])
+    coordinator.compare("HierarchicalStrategy", {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}})
     if path.connects and not is_connected:
         connect_devices(control, backend.hosts or (hosts if len(set(hosts)) > 1 else ["127.0.0.1"] * len(hosts)))
     own = find_devices(names) if names or devices is not None else default_devices()
@@ -76,15 +80,32 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
     return Devices(own, replicas, topology, path)
 
 
+def names_same_gpu(control: ControlPlane, hosts: Sequence[str], devices: list[str] | None) -> bool:
+    """Whether the `devices` of two processes have a GPU in common."""
+    named = [name for name in map(short_name, devices) if "GPU" in name] if isinstance(devices, list | tuple) else []
+    keys = [zlib.crc32(f"{hosts[control.rank]} {gpu_identity()} {name}".encode()) for name in set(named)]
+    everyone = control.all_gather_array(np.array([-1 - control.rank, *keys], np.int64))  # never empty
+    return len(set(everyone)) < len(everyone)
+
+
+def _obstacle(names: Sequence[str], *, is_shared: bool) -> int:
+    """The index in `_OBSTACLES` of why NCCL would refuse some devices."""
+    is_split = any(len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in tf.config.get_visible_devices("GPU"))
+    return 3 if is_shared else 2 if is_split else int(not all("GPU" in name.upper() for name in names))
+
+
 def place_among_sharers(control: ControlPlane, hosts: Sequence[str], *, is_elastic: bool) -> tuple[int, int]:
     """This process's place among those of its host that see the same GPUs, and their number."""
     identities = control.all_gather_array(np.array([zlib.crc32(gpu_identity().encode())]))
     places = list(zip(hosts, identities, strict=True))
     sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
     # A worker that joins later cannot ask the others yet, so in an elastic job the launcher says which share is free.
-    slot = local_slot(os.environ) if is_elastic else None
-    if slot is not None:
-        return (0, 1) if _has_own_gpus(slot[1]) else slot
+    count = len(tf.config.get_visible_devices("GPU"))
+    slot = local_slot(os.environ) if is_elastic and count else None
+    if slot is not None and count < slot[1] and count < len(tf.config.list_physical_devices("GPU")):
+        return 0, 1  # the script has chosen this process's GPUs
+    if slot is not None:  # more slots than GPUs are an error only for a worker that gets none
+        return slot[0], max(slot[0] + 1, min(slot[1], count))
     return sharing.index(control.rank), len(sharing)
 
 
@@ -99,12 +120,16 @@ def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
     """The devices that the user named, or this process's share of the GPUs; none if it has no GPU."""
     if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
         return [] if devices is None else devices
-    key = None if devices is None else tuple(devices)
-    if key not in _claimed and devices is None:
-        _claimed[key] = [f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))]
-    elif key not in _claimed and devices is not None:
-        _claimed[key] = claim_gpus(devices, hides_others=sharers > 1)
-    return _claimed[key]
+    key, visible = None if devices is None else tuple(devices), tf.config.get_visible_devices("GPU")
+    if key in _claimed:
+        return _claimed[key]
+    if devices is None:
+        names = [f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))]
+    else:
+        names = claim_gpus(devices, hides_others=sharers > 1)
+    if tf.config.get_visible_devices("GPU") != visible:
+        _claimed[key] = names
+    return names
 
 
 def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:

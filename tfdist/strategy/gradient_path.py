@@ -33,12 +33,18 @@ class GradientPath(NamedTuple):
     reason: str = ""
 
 
-def choose_path(backend: Backend, environ: Mapping[str, str], *, on_gpus: bool, can_connect: bool) -> GradientPath:
-    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs, wherever it can work."""
+def choose_path(
+    backend: Backend, environ: Mapping[str, str], *, on_gpus: bool, can_connect: bool, obstacle: str = ""
+) -> GradientPath:
+    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs; `obstacle` is why NCCL would refuse."""
     wanted = environ.get(COLLECTIVES) or "auto"
     check_known(COLLECTIVES, wanted, ("auto", "device", "host"))
-    if wanted == "host" or (wanted == "auto" and not on_gpus):
-        return GradientPath(Library.HOST, reason=f"{COLLECTIVES} is 'host'" if on_gpus else "")
+    if not on_gpus and wanted != "device":
+        return GradientPath(Library.HOST)
+    if wanted == "host" or obstacle:
+        if backend.has_gpu_kernels:
+            return GradientPath(Library.HOROVOD)
+        return GradientPath(Library.HOST, reason=obstacle or f"{COLLECTIVES} is 'host'")
     # After a failed collective TensorFlow refuses all later ones, so a job that survives failures cannot use them.
     is_local = not backend.is_elastic
     if backend.is_alone:

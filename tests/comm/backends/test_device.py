@@ -15,6 +15,7 @@ from tests.training import assert_equal_on_all_ranks, assert_same_training, dens
 from tfdist.cluster.launch import COLLECTIVES
 from tfdist.comm.backends.device.backend import _padded_length, DeviceBackend
 from tfdist.comm.backends.device.collectives import TIMEOUT
+from tfdist.errors import RankMismatchError
 
 
 def device_strategy(**options):
@@ -39,11 +40,22 @@ def test_each_collective():
     total = tf.function(lambda value: group.all_reduce([[value]])[0], [spec], autograph=False)(tf.fill([4], rank + 1.0))
     assert total.numpy().tolist() == [6] * 4
 
-    pair, values = backend.group([(0, 2), (1,)]), tf.range(4.0) + rank
+    # TensorFlow's order of the members differs from the group's, as it does from 11 processes on.
+    pair, values = backend.group([(2, 0), (1,)]), tf.range(4.0) + rank
     if rank != 1:
         assert pair.reduce_scatter(values, "a").numpy().tolist() == [[2, 4], [6, 8]][pair.rank]
-        received = pair.all_to_all(tf.cast(tf.fill([2, 4], rank) + tf.constant([[0], [10]]), tf.uint8), "b")
-        assert received.numpy()[:, 0].tolist() == [[0, 2], [10, 12]][pair.rank]
+        assert pair.all_gather(values[:1], "b").numpy().tolist() == [2, 0]
+        received = pair.all_to_all(tf.cast(tf.fill([2, 4], rank) + tf.constant([[0], [10]]), tf.uint8), "c")
+        assert received.numpy()[:, 0].tolist() == [[2, 0], [12, 10]][pair.rank]
+    rotated = backend.group([(1, 2, 0)])
+    assert rotated.all_gather(values[:1], "d").numpy().tolist() == [1, 2, 0]
+    assert rotated.reduce_scatter(tf.range(3.0), "e").numpy().tolist() == [3 * rotated.rank]
+    received = backend.group([(0, 1, 2)]).all_to_all(tf.cast(10 * tf.range(3)[:, None] + rank, tf.uint8), "f")
+    assert received.numpy().ravel().tolist() == [10 * rank + sender for sender in range(3)]
+
+    if rank == 1:  # a strategy of one rank alone leaves the keys of the next one equal
+        tfdist.HierarchicalStrategy(communicator="local")
+    assert float(device_strategy().extended.group.all_reduce([[tf.ones([])]])[0]) == 3
 
 
 def normalized():
@@ -77,6 +89,21 @@ def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     strategy = device_strategy()
     assert "host memory, since TensorFlow had started" in strategy.gradient_path
     assert float(strategy.reduce("SUM", strategy.run(lambda: tf.ones([])), None)) == 2
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_ranks_with_different_paths_are_refused():
+    os.environ[COLLECTIVES] = ("host", "device")[int(os.environ["OMPI_COMM_WORLD_RANK"])]
+    with pytest.raises(RankMismatchError, match=COLLECTIVES):
+        tfdist.HierarchicalStrategy()
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "tensorflow"))
+def test_the_chief_goes_on_after_the_others_have_ended():
+    if device_strategy().is_chief:
+        time.sleep(15)  # longer than TensorFlow waits for a heartbeat
+        alone = tfdist.HierarchicalStrategy(communicator="local")
+        assert float(tf.function(lambda: alone.extended.group.all_reduce([[tf.ones([])] * 2])[0], autograph=False)()) == 2
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -115,7 +115,8 @@ class Member:
         variables |= {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
         host = self._address.rpartition(":")[0] + ":"
         neighbors = sorted(peer for peer in {*self._peers, self._address} if peer.startswith(host))
-        variables[LOCAL_SLOT] = os.environ.get(LOCAL_SLOT) or f"{neighbors.index(self._address)}/{len(neighbors)}"
+        slot = "0/1" if "CUDA_VISIBLE_DEVICES" in os.environ else f"{neighbors.index(self._address)}/{len(neighbors)}"
+        variables[LOCAL_SLOT] = os.environ.get(LOCAL_SLOT) or slot
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
             environ = {**os.environ, **variables, JOINED: str(joined)}

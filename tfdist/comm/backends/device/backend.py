@@ -7,8 +7,8 @@ import tensorflow as tf
 
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.device.collectives import Collectives
+from tfdist.comm.backends.p2p.backend import PlannedSubgroup
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.errors import LaunchError
 
 _MIN_ROWS = 16
 _LENGTHS_PER_OCTAVE = 8
@@ -29,7 +29,7 @@ class DeviceBackend(Backend):
     def __init__(self, host: Backend, collectives: Collectives, rank: int) -> None:
         self.name, self.size, self._host = host.name, host.size, host
         self._collectives, self._rank = collectives, rank
-        self._world = self.group([range(self.size)])
+        self._world = DeviceSubgroup(collectives, [range(self.size)], rank, None)
 
     @property
     def host(self) -> Backend:
@@ -70,45 +70,60 @@ class DeviceBackend(Backend):
         return result
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        return DeviceSubgroup(self._collectives, groups, self._rank)
+        transport = self._host.transport
+        on_host = PlannedSubgroup(transport.among(groups)) if transport is not None and max(map(len, groups)) > 2 else None
+        return DeviceSubgroup(self._collectives, groups, self._rank, on_host)
 
 
 class DeviceSubgroup(Subgroup):
-    """Collectives among the first devices of some ranks."""
+    """Collectives among the first devices of some ranks; `on_host` is the same group, for the all-to-all of more than two."""
 
-    def __init__(self, collectives: Collectives, groups: Sequence[Sequence[int]], rank: int) -> None:
+    def __init__(self, collectives: Collectives, groups: Sequence[Sequence[int]], rank: int, on_host: Subgroup | None) -> None:
         number, ranks = next((number, list(ranks)) for number, ranks in enumerate(groups) if rank in ranks)
-        self.size, self.rank, self._device = len(ranks), ranks.index(rank), collectives.devices[0]
+        self.size, self.rank, self._device, self._on_host = len(ranks), ranks.index(rank), collectives.devices[0], on_host
         self._group = collectives.group([self._device], self.size, number, len(groups))
-        # TensorFlow numbers the members itself. This also connects them now, and not in the first step.
-        with tf.init_scope():
-            order = self.all_gather(tf.constant([rank], tf.float32), "tfdist.order").numpy().tolist()
-        if order != ranks:
-            raise LaunchError("TensorFlow has ordered the ranks in another way: set TFDIST_COLLECTIVES=host.", order=order)
+        # TensorFlow orders the members by name, so that task 10 precedes task 2. Asking also connects them before the first step.
+        self._order = [0]
+        if self.size > 1:
+            with tf.init_scope():
+                (order,) = self._group.all_gather([tf.constant([self.rank], tf.float32)], "tfdist.order")
+            self._order = [int(member) for member in order.numpy()]
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         if self.size == 1:
             return tensor
-        if "GPU" not in self._device:
-            return tf.reshape(self.all_reduce(tensor, name), [self.size, -1])[self.rank]
-        return _of_length(self._group.reduce_scatter([tensor], name)[0], tensor, 1 / self.size)
+        shards = self._permuted(tensor, self._order)
+        if "GPU" not in self._device:  # only NCCL has a reduce-scatter
+            return tf.reshape(self.all_reduce(shards, name), [self.size, -1])[self._order.index(self.rank)]
+        return _of_length(self._group.reduce_scatter([shards], name)[0], tensor, 1 / self.size)
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return tensor if self.size == 1 else self._group.all_reduce([tensor], name)[0]
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        if self.size == 1:
-            return tensor
-        return _of_length(_as_words(lambda words: self._group.all_gather([words], name)[0], tensor), tensor, self.size)
+        def gather(words: tf.Tensor) -> tf.Tensor:
+            return self._permuted(self._group.all_gather([words], name)[0], np.argsort(self._order).tolist())
+
+        return tensor if self.size == 1 else _of_length(_as_words(gather, tensor), tensor, self.size)
 
     def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        """Not TensorFlow's, which over NCCL exchanges among the GPUs of one process only (`kAllToAll` in its nccl_manager.cc)."""
         if self.size == 1:
             return tensor
+        if self._on_host is not None:
+            with tf.device("CPU:0"):
+                return tf.ensure_shape(self._on_host.all_to_all(tensor, name), tensor.shape)
 
-        def exchange(words: tf.Tensor) -> tf.Tensor:
-            return self._group.all_to_all([tf.reshape(words, [self.size, -1])], name)[0]
+        def swap(words: tf.Tensor) -> tf.Tensor:
+            rows, other = tf.unstack(tf.reshape(words, [2, -1])), 1 - self.rank
+            rows[other] = tf.reshape(self.all_gather(rows[other], name), [2, -1])[other]
+            return tf.concat(rows, 0)
 
-        return tf.ensure_shape(tf.reshape(_as_words(exchange, tensor), [self.size, -1]), tensor.shape)
+        return tf.ensure_shape(tf.reshape(_as_words(swap, tensor), [2, -1]), tensor.shape)
+
+    def _permuted(self, flat: tf.Tensor, order: list[int]) -> tf.Tensor:
+        """Reorders the equal shards of a flat tensor."""
+        return flat if order == sorted(order) else tf.reshape(tf.gather(tf.reshape(flat, [self.size, -1]), order), [-1])
 
 
 def _as_words(collective: Callable[[tf.Tensor], tf.Tensor], tensor: tf.Tensor) -> tf.Tensor:

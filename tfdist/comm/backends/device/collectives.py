@@ -13,6 +13,7 @@ from tfdist.xla.scopes import outside_xla
 
 TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
 _FIRST_GROUP_KEY = 2**20  # TensorFlow's own strategies count from 1
+_FIRST_LOCAL_KEY = 2**30
 _NUM_KEYS = 2**31 - 1
 _PRIME = 1_000_003
 _SUM = {"merge_op": "Add", "final_op": "Id"}
@@ -38,6 +39,12 @@ class Collectives:
         """
         return CollectiveGroup(self, devices, size, list(itertools.islice(self._keys, count))[number])
 
+    def local_group(self) -> "CollectiveGroup":
+        """This process's devices. Its key follows from their full names, so a process may create it without the others."""
+        names = " ".join(token.device for token in self.tokens.values())
+        key = _FIRST_LOCAL_KEY + zlib.crc32(names.encode()) % _FIRST_LOCAL_KEY
+        return CollectiveGroup(self, self.devices, len(self.devices), key)
+
 
 class CollectiveGroup:
     """Collectives on flat tensors of equal lengths, one for each of this process's devices in the group.
@@ -57,10 +64,6 @@ class CollectiveGroup:
 
     def all_gather(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
         return self._run(tf.raw_ops.CollectiveGatherV2, tensors, name)
-
-    def all_to_all(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
-        """Takes matrices with a row for each device."""
-        return self._run(tf.raw_ops.CollectiveAllToAllV2, tensors, name)
 
     def _run(self, operation: Callable[..., tf.Tensor], tensors: Sequence[tf.Tensor], name: str, **options: str) -> list[tf.Tensor]:
         results = []
