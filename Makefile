@@ -4,7 +4,7 @@ PYTHON ?= python3
 TENSORFLOW ?= tensorflow-cpu
 # How many tests run at a time; one of several ranks uses several cores by itself.
 TESTS ?= 2
-# With BRIEF=1, "test", "test-oldest" and "test-addons" leave out what a change need not wait for: see tests/conftest.py.
+# With BRIEF=1, "test", "test-oldest", "test-addons" and "image-test" run the part that .ci/run has time for: see tests/conftest.py.
 BRIEF ?=
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
@@ -63,7 +63,7 @@ docs: .venv/ready ## Build the documentation; warnings fail
 pictures: .venv/ready ## Draw the pictures of the quick start and of two guides from jobs, about 3 minutes
 	.venv/bin/python tools/pictures.py
 
-bench: .venv/tested .venv-addons/tested .venv-peers/ready ## Run all benchmarks, 115 to 150 minutes; those between test hosts need root
+bench: .venv/tested .venv-addons/tested .venv-peers/ready ## Run all benchmarks, about three hours; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
 
 bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, about 5 minutes; those between test hosts need root

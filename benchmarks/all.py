@@ -1,6 +1,6 @@
 """All benchmarks on this machine, one after the other.
 
-    sudo make bench                                       115 to 150 minutes; those between test hosts need root
+    sudo make bench                                       about three hours; those between test hosts need root
     sudo .venv/bin/python benchmarks/all.py input idle    some of them
 
 Goes on when one fails, and names those that have failed in the end.
@@ -13,10 +13,14 @@ import sys
 import time
 
 HERE = pathlib.Path(__file__).parent
-NOT_MEANT = ("all", "common", "hosts", "peers", "quick")
+NOT_MEANT = ("all", "common", "hosts", "quick")
 STARTS = {"layerwise": ["mpirun", "-np", "2"]}
 TORCH, KERAS_2 = (str(HERE.parent / folder / "bin" / "python") for folder in (".venv-peers", ".venv-addons"))
-OPTIONS = {"allreduce": ["--torch", TORCH], "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2]}
+OPTIONS = {
+    "allreduce": ["--torch", TORCH],
+    "fit": ["--peers", TORCH, "--keras-2", KERAS_2],
+    "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],
+}
 ENVIRON = {
     **os.environ,
     "PATH": f"{pathlib.Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -27,7 +31,7 @@ ENVIRON = {
 
 
 def main() -> None:
-    everything = [*sorted(file.stem for file in HERE.glob("*.py") if file.stem not in NOT_MEANT), "peers"]
+    everything = sorted(file.stem for file in HERE.glob("*.py") if file.stem not in NOT_MEANT)
     failed = [name for name in sys.argv[1:] or everything if not run(name)]
     if failed:
         sys.exit(f"These have failed: {', '.join(failed)}.")

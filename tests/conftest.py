@@ -62,6 +62,7 @@ BELOW_KERAS = (
     "step/test_training.py::test_training_in_other_layouts",
 )
 QUICK = (
+    "audit/test_placement.py::test_one_process_and_the_audit_itself",
     "callbacks/test_rollback_on_divergence.py::test_all_ranks_go_back[mpi-2x1]",
     "comm/reducers/test_reducers.py::test_what_int8_does_not_send_is_sent_later",
     "comm/backends/test_backends.py::test_host_and_tensor_methods[horovod-2x1]",
@@ -99,22 +100,23 @@ OLDEST = (
     "sharding/test_optimizer_sharding.py::test_half_precision[mpi-2x1]",
     "step/test_training.py::test_ranks_shuffle_alike_without_a_seed_of_the_user[mpi-2x1]",
     "integration/test_written_weights.py::test_a_gradient_step_by_hand_is_that_of_one_process[mpi-2x1]",
+    "comm/backends/test_device.py::test_each_collective[mpi-3x1]",
     "xla/test_compiled_steps.py::test_fit_evaluate_and_predict[none-1x2]",
 )
-# What everything else stands on.
-EVERY_LAYOUT = ("comm/backends/", "comm/reducers/")
 # The product's main case: 2 processes with 2 devices each.
 MOST_DEVICES = ("step/test_training.py::test_training[",)
+# The promises to users, and the addons themselves.
+ALWAYS = ("compat/",)
 KERAS_3 = importlib.metadata.version("keras") >= "3"
 
 
 def rest(items):
-    """What a change need not wait for, since on a slow machine all takes longer than it may.
+    """What `.ci/run` leaves out, so that it ends within its time. Tests of one process run, but on Keras 2 not `BELOW_KERAS`.
 
     ```
-    both stacks     all layouts of a test of several ranks but one, which has the most processes, and each the fewest devices
-                    (on the current stack, the most for `MOST_DEVICES`)
-    addons stack    all tests of several ranks of a file but the first; and what stands below Keras
+    tests of several ranks    run in one layout: the most processes, with the fewest devices (the most for `MOST_DEVICES`)
+    current stack             the first of each file, which should be its broadest; `ALWAYS`, `QUICK` and `OLDEST`
+    addons stack              `ALWAYS` and `OLDEST`
     ```
     """
     tests, files = {}, set()
@@ -122,17 +124,16 @@ def rest(items):
         place, layout = item.nodeid.removeprefix("tests/"), getattr(getattr(item, "callspec", None), "params", {}).get("layout")
         if not KERAS_3 and place.startswith(BELOW_KERAS):
             yield item
-        elif isinstance(layout, Layout) and not (KERAS_3 and place.startswith(EVERY_LAYOUT)):
-            tests.setdefault(place.partition("[")[0], []).append((layout, item))
+        elif isinstance(layout, Layout):
+            tests.setdefault(place.partition("[")[0], []).append((layout, place, item))
     for layouts in tests.values():
-        layout, taken = min(layouts, key=lambda each: (-each[0].processes, each[0].devices))
-        if KERAS_3 and taken.nodeid.removeprefix("tests/").startswith(MOST_DEVICES):
-            layout, taken = max(layouts, key=lambda each: (each[0].processes, each[0].devices))
-        yield from (item for _, item in layouts if item is not taken)
-        if not KERAS_3 and layout.processes > 1:
-            if taken.path in files:
-                yield taken
-            files.add(taken.path)
+        _, place, taken = min(layouts, key=lambda each: (-each[0].processes, each[0].devices))
+        if place.startswith(MOST_DEVICES):
+            _, place, taken = max(layouts, key=lambda each: (each[0].processes, each[0].devices))
+        runs = place.startswith(ALWAYS) or (KERAS_3 and taken.path not in files)
+        files.add(taken.path)
+        listed = (*QUICK, *OLDEST) if KERAS_3 else OLDEST
+        yield from (item for _, place, item in layouts if not (runs and item is taken) and not place.startswith(listed))
 
 
 def pytest_collection_modifyitems(items):

@@ -85,7 +85,7 @@ def test_each_benchmark_has_its_place_and_its_results():
     page = (ROOT / "docs" / "benchmarks.md").read_text()
     scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"all", "common", "hosts"}
     assert set(re.findall(r"(\w+)\.py", page)) >= scripts
-    assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts - {"peers"}
+    assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
 
 
 def test_each_paper_is_named_where_its_rule_is():

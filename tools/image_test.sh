@@ -5,6 +5,7 @@
 #
 # About 8 minutes. Says why and skips where it cannot be done. The image is kept as NAME, localhost/tfdist unless given.
 # On the same Debian, the image takes Horovod's wheel from this machine's cache; with an empty XDG_CACHE_HOME it builds its own.
+# With BRIEF=1 in the environment, the containers as hosts are left out.
 # With --packages, only the stage is built that installs packages; a later run finds its layers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -40,5 +41,5 @@ awk -v a="$accuracy" 'BEGIN { exit !(a > 0.9) }' || {
     exit 1
 }
 echo "two ranks in one container: test accuracy $accuracy after 4 epochs"
-.venv/bin/python tools/image_hosts.py "$name"
+[ -n "${BRIEF:-}" ] || .venv/bin/python tools/image_hosts.py "$name"
 echo "image-test passed"
