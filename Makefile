@@ -96,7 +96,7 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 	./tools/horovod.sh .venv-next
 	touch $@
 
-# PyTorch, which benchmarks compare with.
+# PyTorch and JAX, which benchmarks compare with.
 .venv-peers/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-peers peers
 

@@ -40,10 +40,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Times the sum of ResNet-50's gradients.")
     parser.add_argument("--torch", type=pathlib.Path, help="a Python with PyTorch: make .venv-peers/ready")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--one-host", nargs="+", choices=SIDES, help="only these sides, on one host; nothing is written then")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         work(options.worker)
+        return
+    if options.one_host:
+        report("one host", run_sides(__file__, options.one_host, None, options.rounds, 1, options.torch), None)
         return
     sides = [side for side in SIDES if side != "ddp" or options.torch]
     results: dict[str, dict] = {"gradient_bytes": gradient_bytes(), "bounds_s": {}, "medians_s": {}, "found": {}}
