@@ -5,10 +5,9 @@ from __future__ import annotations
 import itertools
 import json
 import logging
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import tensorflow as tf
 
@@ -38,6 +37,7 @@ from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import runner_of
+from tfdist.xla.compiler import Jit
 
 _log = logging.getLogger(__name__)
 SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
@@ -197,15 +197,10 @@ class PipelineModel(keras.Model):
                 "with PipelineModel(model.unpipelined()).",
                 changed_model=self._hidden.plain.name,
             )
-        jit = kwargs.pop("jit_compile", "auto" if KERAS_3 else False)
+        jit = cast(Jit, kwargs.pop("jit_compile", "auto" if KERAS_3 else False))
         super().compile(optimizer, *args, **kwargs, jit_compile=False)  # Keras would compile the whole step, for one device
         self._compile_config.config["jit_compile"] = jit
-        if KERAS_3 and jit == "auto":
-            jit = jit_compile.compiles_by_default(self.model) and jit
-        elif KERAS_3 and jit and not jit_compile.supports_jit(self.model):
-            warnings.warn("A layer of the pipeline doesn't support `jit_compile=True`; it runs uncompiled.", stacklevel=2)
-            jit = False
-        self._hidden.runner, self._hidden.jit = None, jit
+        self._hidden.runner, self._hidden.jit = None, jit_compile.resolve_jit(self.model, jit) if KERAS_3 else jit
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))

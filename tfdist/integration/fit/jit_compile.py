@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import inspect
+import warnings
 from collections.abc import Callable
 from typing import TypeAlias
 
@@ -69,6 +70,16 @@ def supports_jit(model: keras.Model) -> bool:
 def compiles_by_default(model: keras.Model) -> bool:
     """What "auto" means for a model in one process."""
     return has_accelerator() and supports_jit(model)
+
+
+def resolve_jit(model: keras.Model, jit: Jit) -> Jit:
+    """Applies Keras 3's rules to a model whose step Keras does not compile itself; "auto" stays if it means yes."""
+    if jit == "auto":
+        return compiles_by_default(model) and jit
+    if jit and not supports_jit(model):
+        warnings.warn("A layer of the model doesn't support `jit_compile=True`; it runs uncompiled.", stacklevel=3)
+        return False
+    return jit
 
 
 def has_accelerator() -> bool:
