@@ -103,6 +103,11 @@ def job_command(job: Job, launcher: str) -> tuple[list[str], dict[str, str]]:
     return start, quiet | variables
 
 
+def inherited_environ(launcher: str) -> dict[str, str]:
+    """This process's environment; without the key for horovodrun, which would put it on a command line that all users can read."""
+    return {name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY}
+
+
 def _read_script(job: Job) -> str:
     """The script, and the modules beside it that it imports."""
     path = pathlib.Path(job.argv[0])

@@ -1,7 +1,6 @@
 """`tfdist selftest`: starts the ranks, shows their results as they come, and writes the report."""
 
 import json
-import os
 import pathlib
 import platform
 import subprocess
@@ -15,11 +14,10 @@ import typer
 
 from tfdist.cli.facts import read_packages
 from tfdist.cli.rank import end_with_parent
-from tfdist.cli.run import choose, job_command
+from tfdist.cli.run import choose, inherited_environ, job_command
 from tfdist.cli.selftest.results import CHECKS, read_result, Result
 from tfdist.cli.start import Job
 from tfdist.cli.workers import end_processes
-from tfdist.cluster.launch import KEY
 
 _COLORS = {"passed": "green", "failed": "bold red", "skipped": "yellow", "measured": "dim"}
 _LOG_LINES = 200
@@ -68,13 +66,11 @@ def _run(
 ) -> tuple[list[Result], list[str]]:
     """The results, with a failure for a job that did not finish, and the end of its other output."""
     argv, variables = job_command(job, launcher)
-    # horovodrun would put the key on a command line, which every user of a host can read.
-    environ = {name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY} | variables
     results, log = list[Result](), list[str]()
     try:
         process = subprocess.Popen(
             argv,
-            env=environ,
+            env=inherited_environ(launcher) | variables,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
