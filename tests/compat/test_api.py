@@ -89,6 +89,13 @@ def test_an_old_argument_sets_its_successor(cls, others, old, new, value):
         cls(**others, **{old: value, new: value})
 
 
+def test_a_renamed_argument_has_kept_its_position():
+    handover = OptimizerHandover(3, 2, (1, 4))
+    assert (handover.center_epoch, handover.period_epochs, handover.interval_epochs) == (3, 2, (1, 4))
+    assert OptimizerRestart(None, 2).every_epochs == 2
+    assert PolynomialDecay(8, 1, 0.25).minimum == 0.25
+
+
 def test_an_old_argument_is_refused_beside_its_successor_by_position():
     with refused(ArgumentTypeError, center=4):
         OptimizerHandover(3, center=4)
