@@ -55,7 +55,7 @@ def assert_close(first, second, tolerance=1e-5):
 
 @on_ranks(Layout(1, 4))
 def test_gpipe_is_the_plain_model():
-    data = some_data(rows=48)
+    data = some_data(48)
     for build, optimizer, cases in (
         (chain, lambda: keras.optimizers.SGD(0.1, momentum=0.9), ((4, 2, False), (1, 3, True))),
         (branching, lambda: keras.optimizers.Adam(0.01), ((3, 4, False),)),
@@ -72,7 +72,7 @@ def test_gpipe_is_the_plain_model():
 
 
 def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
-    """SGD in which stage k computes with the weights of N - 1 - k updates ago: a twin of "stash"."""
+    """SGD in which stage k computes with the weights of N - 1 - k updates ago: the reference for "stash"."""
     model = build()
     variables, layers = model.trainable_variables, len(model.layers)
     weights, velocities = ([np.array(v) for v in variables], [np.zeros(v.shape, "float32") for v in variables])
@@ -82,9 +82,9 @@ def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
         for number in range(len(data[0]) // batch):
             used = [history[i][max(0, number - (stages - 1 - stage_of[i]))] for i in range(len(weights))]
             model.set_weights(used)
-            rows = slice(number * batch, (number + 1) * batch)
+            samples = slice(number * batch, (number + 1) * batch)
             with tf.GradientTape() as tape:
-                loss = tf.reduce_mean((model(data[0][rows]) - data[1][rows]) ** 2) + tf.add_n(model.losses)
+                loss = tf.reduce_mean((model(data[0][samples]) - data[1][samples]) ** 2) + tf.add_n(model.losses)
             for i, gradient in enumerate(tape.gradient(loss, variables)):
                 velocities[i] = momentum * velocities[i] - rate * gradient.numpy()
                 weights[i] = weights[i] + velocities[i]
@@ -92,12 +92,22 @@ def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
     return weights
 
 
+class StashedBytes(keras.callbacks.Callback):
+    most = 0
+
+    def on_train_batch_begin(self, batch, logs=None):
+        self.most = max(self.most, self.model.waiting_weight_bytes)
+
+
 @on_ranks(Layout(1, 4))
 def test_stash_is_sgd_with_the_delay_of_each_stage():
-    data = some_data(rows=48)
+    data = some_data(48)
     for stages in (2, 4):
         pipeline = compiled(PipelineModel(chain(), stages, "stash", balance=[4 // stages] * stages))
-        fit(pipeline, data)
+        stashed = StashedBytes()
+        fit(pipeline, data, callbacks=[stashed])
+        assert stashed.most >= sum(weight.nbytes for weight in pipeline.model.get_weights()[:2])
+        assert pipeline.waiting_weight_bytes == 0
         assert_close(pipeline.model.get_weights(), delayed(chain, data, stages))
         assert int(pipeline.optimizer.iterations.numpy()) == 24
 
@@ -105,7 +115,7 @@ def test_stash_is_sgd_with_the_delay_of_each_stage():
 @on_ranks(Layout(1, 4))
 def test_one_stage_is_the_plain_model():
     """With one stage, "stale" is "spectrain", which predicts 0 steps ahead; with one micro-batch, "gpipe" is "1f1b"."""
-    data = some_data(rows=48)
+    data = some_data(48)
     plain = compiled(chain(2))
     expected = fit(plain, data)
     for schedule in ("spectrain", "stash", "1f1b"):
@@ -123,7 +133,7 @@ def test_asynchronous_schedules_learn():
         ("spectrain", LARS(0.5, trust_coefficient=0.05)),
         ("stash", keras.optimizers.Adam(0.01)),
     ):
-        history = fit(compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer), some_data(rows=48), epochs=8)
+        history = fit(compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer), some_data(48), epochs=8)
         assert history["loss"][-1] < history["loss"][0], schedule
 
 
@@ -132,7 +142,7 @@ def test_several_rounds_at_once_and_data_of_unknown_length():
     def model(**kwargs):
         return compiled(PipelineModel(chain(3), 3, "spectrain", balance=[1] * 3), **kwargs)
 
-    data = some_data(rows=44)
+    data = some_data(44)
     dataset = tf.data.Dataset.from_tensor_slices(data).batch(4)
     single, several = model(), model(steps_per_execution=8)  # of 11 rounds, and those that drain
     start = single.model.get_weights()

@@ -51,8 +51,8 @@ class AsyncRunner:
 
     @property
     def waiting_weight_bytes(self) -> int:
-        kept = {id(w): w for entries in self._state["kept"] for entry in entries for w in entry["weights"]}
-        return sum(int(weight.dtype.size * tf.size(weight)) for weight in kept.values())
+        stashed = {id(w): w for entries in self._state["saved"] for entry in entries for w in entry["weights"]}
+        return sum(int(weight.dtype.size * tf.size(weight)) for weight in stashed.values())
 
     def _advance(self, batches: list[Batch | None], last: int | None) -> None:
         if self._number == 0:
