@@ -75,3 +75,7 @@ def test_identical_failures_are_reported_once():
         "Rank 5 on b ended with code 1. Its last output:\n    ValueError: by LAUNCHER_RANK=5\n"
         "Rank 6 on b ended with code 1, for the same reason.\n"
     )
+
+
+def test_a_signal_without_a_name_is_reported_by_its_number():
+    assert b"was killed by signal 40" in encode_failure(1, "host", -40, [])

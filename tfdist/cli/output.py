@@ -18,11 +18,12 @@ _MPI_FAILED = re.compile(r"(prterun|mpirun) (detected|noticed) that|Primary job 
 _HOROVOD_FAILED = re.compile(r"Traceback \(most recent call last\):|Process \d+ exit with|Terminating remaining workers")
 _OWN_RANK = re.compile(r"RANK=\d+")  # errors that differ only in this number are the same
 _SHOWN_CHARS = 100_000
+_SIGNALS = {each.value: each.name for each in signal.Signals}  # most real-time signals have no name
 
 
 def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> bytes:
     """Encodes a rank's failure report for `tfdist run`: its host and exit status, then its last lines of output."""
-    ending = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}"
+    ending = f"was killed by {_SIGNALS.get(-code, f'signal {-code}')}" if code < 0 else f"ended with code {code}"
     lines = [f"{host} {ending}", *("\n".join(tail).rstrip().split("\n") if tail else ())]
     return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(errors="replace")
 
