@@ -84,7 +84,7 @@ class CheckpointAndResume(ControlCallback):
     ) -> None:
         super().__init__()
         check_number("every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more")
-        check_number("keep", keep, lambda n: n >= 1, "a number of files, 1 or more")
+        check_number("keep", keep, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
         if every_steps is not None:
             check_number("every_steps", every_steps, lambda n: n >= 1, "a number of steps, 1 or more")
         self.directory, self.every_epochs, self.keep = local_folder(directory), every_epochs, keep
@@ -134,7 +134,7 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed is None:
             return
         # Keras 2 creates its metrics in the first step.
-        if self._resumed.place.step and not KERAS_3:
+        if self._resumed.position.step and not KERAS_3:
             restore_metrics(self.model, self._resumed.arrays["metrics"], self._group())
             if logs is not None:
                 logs.update(metric_results(self.model))
@@ -149,9 +149,9 @@ class CheckpointAndResume(ControlCallback):
         _trained[self.directory.resolve()] = weakref.ref(self.model)
         clear_resume_epoch(self.model)
 
-    def save_now(self, place: TrainingPosition) -> bool:
+    def save_now(self, position: TrainingPosition) -> bool:
         """Writes a checkpoint at the position where a `fit` is ending early; returns whether it did."""
-        self._save(place)
+        self._save(position)
         return True
 
     def get_config(self) -> dict[str, object]:
@@ -161,10 +161,10 @@ class CheckpointAndResume(ControlCallback):
         return group_of(self.model.distribute_strategy)
 
     def _resume(self, checkpoint: Checkpoint) -> None:
-        place, epochs = checkpoint.place, self.params["epochs"]
+        position, epochs = checkpoint.position, self.params["epochs"]
         runner_of(self.model.distribute_strategy).state.load_state_dict(self.model, checkpoint.arrays)
         is_stopped = bool(checkpoint.about.get("stopped")) and bool(_callbacks_of(keras.callbacks.EarlyStopping))
-        is_over = is_stopped or place.epoch >= epochs
+        is_over = is_stopped or position.epoch >= epochs
         if is_over and _trained.get(self.directory.resolve(), lambda: self.model)() is not self.model and self._group().rank == 0:
             _log.warning(
                 "This model is not trained: it loads the weights of another model that this process trained in %s. "
@@ -172,42 +172,42 @@ class CheckpointAndResume(ControlCallback):
             )  # fmt: skip
         if is_over and "last0" in checkpoint.arrays:
             self.model.set_weights([with_dtype(checkpoint.arrays[f"last{n}"], each) for n, each in enumerate(self.model.weights)])
-        running_fit().epochs.resume_at(self.model, place._replace(epoch=epochs) if is_stopped else place)
+        running_fit().epochs.resume_at(self.model, position._replace(epoch=epochs) if is_stopped else position)
         for logger in _callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would overwrite its file
         self._resumed = checkpoint
-        self._saved = self._ended = place.epoch
+        self._saved = self._ended = position.epoch
         # Once now, since the batch size is read before the first epoch; again then, since `on_train_begin` resets other callbacks.
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
         if self._group().rank == 0:
             before = checkpoint.about.get("script", self._script)
-            notice(_log, "%s", describe_resume(place, epochs, self._file, changes(before, self._script), is_stopped))
+            notice(_log, "%s", describe_resume(position, epochs, self._file, changes(before, self._script), is_stopped))
 
     def _resume_within_epoch(self, checkpoint: Checkpoint) -> None:
         """Before the first step: skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
-        skip_to(checkpoint.place)
-        if not checkpoint.place.step:
+        skip_to(checkpoint.position)
+        if not checkpoint.position.step:
             return
         runner_of(self.model.distribute_strategy).state.load_state_dict(self.model, checkpoint.arrays)
         callback_states.restore(fit_callbacks(), checkpoint.about["callbacks"])
         if KERAS_3:
             restore_metrics(self.model, checkpoint.arrays["metrics"], self._group())
-        self._saved_step = checkpoint.place.step
+        self._saved_step = checkpoint.position.step
 
-    def _save(self, place: TrainingPosition) -> None:
+    def _save(self, position: TrainingPosition) -> None:
         group, callbacks = self._group(), fit_callbacks()
         arrays = runner_of(self.model.distribute_strategy).state.state_dict(self.model)
-        if place.step:
+        if position.step:
             arrays["metrics"] = metric_state(self.model, group)
         else:
-            self._saved = place.epoch
+            self._saved = position.epoch
         if group.rank != 0:
             return
         if not is_finite(self.model):
             self._last = None
             _log.warning(
                 "Weights or optimizer state hold NaN or infinity after epoch %d: no checkpoint is written, so those in %s "
-                "stay. RollbackOnDivergence can recover during training.", place.epoch, self.directory,
+                "stay. RollbackOnDivergence can recover during training.", position.epoch, self.directory,
             )  # fmt: skip
             return
         if not self._has_warned:
@@ -215,7 +215,7 @@ class CheckpointAndResume(ControlCallback):
         self._has_warned = True
         about = {
             "format": checkpoint_file.FORMAT,
-            "place": place._asdict(),
+            "place": position._asdict(),
             "ranks": group.size,
             "model": signature(self.model),
             "script": self._script,
@@ -260,7 +260,7 @@ def _callbacks_of(kind: type) -> list[keras.callbacks.Callback]:
 
 
 def describe_resume(
-    place: TrainingPosition, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False
+    position: TrainingPosition, epochs: int, file: pathlib.Path, changed: Sequence[str], is_stopped: bool = False
 ) -> str:
     """The log line of a resumed run: its position, its file, and the settings that have changed.
 
@@ -269,14 +269,14 @@ def describe_resume(
         '3 of 3 epochs are done, by runs/7/epoch-000003.tfdist. For more, raise `epochs`; to start over, give another folder.'
     """
     if is_stopped:
-        line = f"EarlyStopping had ended training after {place.epoch} of {epochs} epochs, by {file}. "
+        line = f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, by {file}. "
         line += "To continue, remove it; to start over, give another folder."
-    elif place.epoch >= epochs:
-        line = f"{place.epoch} of {epochs} epochs are done, by {file}. "
+    elif position.epoch >= epochs:
+        line = f"{position.epoch} of {epochs} epochs are done, by {file}. "
         line += "For more, raise `epochs`; to start over, give another folder."
     else:
-        within = f", after step {place.step}" if place.step else ""
-        line = f"Training resumes in epoch {place.epoch + 1} of {epochs}{within}, from {file}."
+        within = f", after step {position.step}" if position.step else ""
+        line = f"Training resumes in epoch {position.epoch + 1} of {epochs}{within}, from {file}."
     if changed:
         line += f" Since it was written the script has changed: {'; '.join(changed)}."
     if any("learning_rate" in change for change in changed):

@@ -156,13 +156,13 @@ class Stop(keras.callbacks.Callback):
 
     def __init__(self, epoch, step):
         super().__init__()
-        self.place, self.epoch = (epoch, step), 0
+        self.position, self.epoch = (epoch, step), 0
 
     def on_epoch_begin(self, epoch, logs=None):
         self.epoch = epoch
 
     def on_train_batch_begin(self, batch, logs=None):
-        if (self.epoch, batch) == self.place:
+        if (self.epoch, batch) == self.position:
             raise InterruptedError
 
     def get_state(self):
@@ -172,11 +172,11 @@ class Stop(keras.callbacks.Callback):
         pass
 
 
-def crashed(folder, epochs, places, make, **kwargs):
+def crashed(folder, epochs, positions, make, **kwargs):
     """What the last start of a script does that has crashed before, at these positions."""
-    for place in places:
+    for position in positions:
         with pytest.raises(InterruptedError):
-            run(folder, epochs, *make(), Stop(*place), **kwargs)
+            run(folder, epochs, *make(), Stop(*position), **kwargs)
     return run(folder, epochs, *make(), **kwargs)
 
 
@@ -193,13 +193,13 @@ def test_in_the_middle_of_an_epoch(tmp_path):
     def dgc():
         return DGC(0.1, sparsity=0.5, rampup=(), dense_below=10)
 
-    for name, places, kwargs in (
+    for name, positions, kwargs in (
         ("dataset", [(0, 4), (2, 5)], {"data": lambda: shuffled(6), "optimizer": adam}),
         ("arrays", [(2, 5)], {"data": lambda: {**shuffled_arrays(), "batch_size": 6}, "optimizer": dgc}),
     ):
         kwargs["settings"] = settings
         whole, whole_history = run(tmp_path / f"{name}-whole", 4, *make(), **kwargs)
-        parts, history = crashed(tmp_path / name, 4, places, make, **kwargs)
+        parts, history = crashed(tmp_path / name, 4, positions, make, **kwargs)
         assert_same_weights(parts, whole)
         assert history.epoch == [2, 3]
         for log, values in whole_history.history.items():
@@ -356,13 +356,14 @@ def test_every_epochs_and_wrong_arguments(tmp_path):
     assert [path.name for path in checkpoint_file.files(tmp_path)] == [f"epoch-00000{n}.tfdist" for n in (2, 4, 5)]
     with refused(InvalidArgumentError, every_epochs=0):
         CheckpointAndResume(tmp_path, every_epochs=0)
-    with refused(InvalidArgumentError, keep=0):
-        CheckpointAndResume(tmp_path, keep=0)
+    for keep in (0, 2.0):
+        with refused(InvalidArgumentError, keep=keep):
+            CheckpointAndResume(tmp_path, keep=keep)
     with refused(InvalidArgumentError, every_steps=0):
         CheckpointAndResume(tmp_path, every_steps=0)
 
 
-def test_a_folder_is_one_of_this_machine():
+def test_the_folder_must_be_local():
     with refused(InvalidArgumentError, directory="gs://bucket/run"):
         CheckpointAndResume("gs://bucket/run")
     assert CheckpointAndResume("~/run").directory == pathlib.Path.home() / "run"

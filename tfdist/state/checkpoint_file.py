@@ -29,7 +29,7 @@ class Checkpoint(NamedTuple):
     arrays: dict[str, np.ndarray]
 
     @property
-    def place(self) -> TrainingPosition:
+    def position(self) -> TrainingPosition:
         """The training position to resume from."""
         return TrainingPosition(**self.about["place"])
 
@@ -71,7 +71,7 @@ def _read_array(data: bytes) -> np.ndarray:
 def write(folder: pathlib.Path, checkpoint: Checkpoint, keep: int) -> None:
     """Writes a checkpoint atomically, and removes the oldest ones until `keep` remain."""
     folder.mkdir(parents=True, exist_ok=True)
-    epoch, step, *_ = checkpoint.place
+    epoch, step, *_ = checkpoint.position
     path = folder / (f"epoch-{epoch:06d}-step-{step:08d}.tfdist" if step else f"epoch-{epoch:06d}.tfdist")
     temporary = path.with_suffix(".tmp")
     with open(temporary, "wb") as file:
