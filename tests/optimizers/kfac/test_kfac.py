@@ -1,4 +1,4 @@
-"""K-FAC against its twin, and against the curvature itself."""
+"""K-FAC against a NumPy reference, and against the Fisher matrix itself."""
 
 import keras
 import numpy as np
@@ -7,7 +7,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.optimizers.kfac import twin
+from tests.optimizers.kfac import reference
 from tests.training import assert_same_training, train, train_ours, train_plain
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
@@ -34,8 +34,8 @@ def step_of(layer, x, y):
     return [old - new for old, new in zip(before, model.get_weights(), strict=True)]
 
 
-def expected(groups, rows):
-    return twin.changes(groups, rows, RATE, DAMPING, KL_CLIP)
+def expected(groups, samples):
+    return reference.changes(groups, samples, RATE, DAMPING, KL_CLIP)
 
 
 def assert_near(found, wanted):
@@ -44,11 +44,11 @@ def assert_near(found, wanted):
 
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
 @pytest.mark.parametrize("use_bias", [True, False])
-def test_dense_layers_are_those_of_the_twin(shape, use_bias):
+def test_dense_layers_match_the_reference(shape, use_bias):
     x, y = RNG.normal(size=(7, *shape)).astype("float32"), RNG.normal(size=(7, *shape[:-1], 4)).astype("float32")
     found = step_of(keras.layers.Dense(4, use_bias=use_bias), x, y)
     a = x.reshape(-1, 5)
-    (wanted,) = expected([(twin.with_one(a) if use_bias else a, y.reshape(-1, 4))], rows=7)
+    (wanted,) = expected([(reference.with_one(a) if use_bias else a, y.reshape(-1, 4))], samples=7)
     assert_near(np.concatenate([found[0], *(bias[None] for bias in found[1:])]), wanted)
 
 
@@ -61,23 +61,23 @@ CONVOLUTIONS = [
 
 
 @pytest.mark.parametrize("settings", CONVOLUTIONS)
-def test_convolutions_are_those_of_the_twin(settings):
+def test_convolutions_match_the_reference(settings):
     x, layer = RNG.normal(size=(5, 8, 7, 4)).astype("float32"), keras.layers.Conv2D(6, **settings)
     y = RNG.normal(size=layer.compute_output_shape(x.shape)).astype("float32")
     kernel, *bias = step_of(layer, x, y)
     groups = []
     for inputs, gradients in zip(np.split(x, layer.groups, -1), np.split(y, layer.groups, -1), strict=True):
-        a = twin.patches(inputs, layer.kernel_size, layer.strides, layer.dilation_rate, layer.padding)
-        groups.append((twin.with_one(a) if bias else a, gradients.reshape(-1, 6 // layer.groups)))
+        a = reference.patches(inputs, layer.kernel_size, layer.strides, layer.dilation_rate, layer.padding)
+        groups.append((reference.with_one(a) if bias else a, gradients.reshape(-1, 6 // layer.groups)))
     assert_near(
-        np.concatenate([kernel.reshape(-1, 6), *(each[None] for each in bias)]), np.concatenate(expected(groups, rows=5), 1)
+        np.concatenate([kernel.reshape(-1, 6), *(each[None] for each in bias)]), np.concatenate(expected(groups, samples=5), 1)
     )
 
 
-def test_embeddings_are_those_of_the_twin():
+def test_embeddings_match_the_reference():
     x, y = RNG.integers(0, 6, size=(9, 3)).astype("int32"), RNG.normal(size=(9, 3, 4)).astype("float32")
     (found,) = step_of(keras.layers.Embedding(8, 4), x, y)
-    assert_near(found, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], rows=9)[0])
+    assert_near(found, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], samples=9)[0])
     assert not found[6:].any()
 
 
@@ -92,9 +92,9 @@ def test_factors_are_averaged_and_inverses_follow_them():
     model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
     for step, decay in enumerate((0, 0.5, 0.6)):  # the mean of the first two
         a, g = x[4 * step : 4 * step + 4], y[4 * step : 4 * step + 4]
-        running = [decay * old + (1 - decay) * new for old, new in zip(running, twin.factors(a, g, 4), strict=True)]
+        running = [decay * old + (1 - decay) * new for old, new in zip(running, reference.factors(a, g, 4), strict=True)]
         if step % 2 == 0:
-            ((inputs, gradients),) = twin.inverses([running], (DAMPING, 4 * DAMPING)[step > 1])
+            ((inputs, gradients),) = reference.inverses([running], (DAMPING, 4 * DAMPING)[step > 1])
         weights -= 0.1 * inputs @ (a.T @ g / 4) @ gradients
     assert_near(model.get_weights()[0], weights)
 
@@ -108,8 +108,8 @@ def test_the_product_of_the_factors_is_the_fisher_matrix_where_inputs_and_gradie
     model.compile(KFAC(0.1), entropy())
     model.fit(x, y, batch_size=len(x), verbose=0)
     a, g = (factor.numpy()[0] for factor in factors_of(model.optimizer))
-    of_rows = [np.outer([*row, 1], 1 / classes - np.eye(classes)[label]).ravel() for row, label in zip(x, y, strict=True)]
-    np.testing.assert_allclose(np.kron(a, g), np.mean([np.outer(row, row) for row in of_rows], 0), atol=1e-6)
+    per_sample = [np.outer([*row, 1], 1 / classes - np.eye(classes)[label]).ravel() for row, label in zip(x, y, strict=True)]
+    np.testing.assert_allclose(np.kron(a, g), np.mean([np.outer(row, row) for row in per_sample], 0), atol=1e-6)
 
 
 def factors_of(optimizer):
@@ -150,6 +150,21 @@ def test_weights_are_those_of_one_process_after_20_steps():
     for optimizer in OPTIMIZERS:
         results = train(strategy, network, DATA, fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=entropy)
         assert_same_training(results, 1e-4)
+
+
+@on_ranks(Layout(1, 2))
+def test_inside_accumulation_and_loss_scaling():
+    """Three nested conditions span both devices; the infinite sample makes the outermost skip a step."""
+
+    def optimizer():
+        return LossScaleOptimizer(OPTIMIZERS[1](), 1024.0, 3)
+
+    x, y = DATA[0].copy(), DATA[1]
+    x[30] = np.inf
+    results = train(HierarchicalStrategy(), network, (x, y), fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=entropy)
+    assert_same_training(results, 1e-4)
+    assert int(results[0][0].optimizer.inner_optimizer.iterations.numpy()) == 9  # of 20 batches, 2 are skipped
+    assert all(np.isfinite(weight).all() for weight in results[0][0].get_weights())
 
 
 class Held(keras.callbacks.Callback):
