@@ -10,7 +10,7 @@ class CyclicalLearningRate(RateFactor):
     """A cyclical learning rate, which rises linearly from a fraction of the base rate to the base rate, and falls back.
 
     ```
-    x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 where cycles meet
+    x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 between two cycles
     f = minimum + (1 - minimum) * (1 - x) * h
     h = 1 with "triangular";  with "triangular2" 1 in the first cycle, 1/2 in the second, 1/4 in the third ...
     ```

@@ -104,7 +104,7 @@ class RollbackOnDivergence(RateFactor):
         self._newest: _Snapshot | None = None
         self._good: _Snapshot | None = None
         # Joining workers receive these, so that they take snapshots with the others and never restore one that the others lack.
-        self._kept_at, self._is_new = 0, False
+        self._snapshot_batch, self._is_new = 0, False
         # Logs are running means: the batch at which metrics were reset, the batches since, and their mean loss.
         self._first, self._seen, self._mean = 0, 0, 0.0
 
@@ -127,10 +127,10 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         super().on_train_batch_begin(batch, logs)
-        is_due = self._newest is None or batch == 0 or batch - self._kept_at >= self.every_steps
+        is_due = self._newest is None or batch == 0 or batch - self._snapshot_batch >= self.every_steps
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
             self._newest = _Snapshot(self.model, self._epoch, batch, skip_batches=self.skip_batches)
-            self._kept_at, self._is_new = batch, True
+            self._snapshot_batch, self._is_new = batch, True
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         loss = self._loss_of_batch(batch, logs or {})

@@ -102,13 +102,13 @@ class TrainingReport(keras.callbacks.Callback):
         self._before = self._now = (0.0, 0.0, 0.0, 0)
         self._counters_before: dict[str, float] = {}
         self._counts = False
-        self._is_told = self.is_on_all_ranks = False
+        self._has_advised = self.is_on_all_ranks = False
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._clock = StepClock()
         group_of(self.model.distribute_strategy).measure_steps(self._clock)
         retrace_train_step(self.model)
-        self._is_first, self._is_told = True, False
+        self._is_first, self._has_advised = True, False
         if self._is_chief():
             self._open_endpoint()  # now, so that a port in use fails before the first epoch
 
@@ -139,9 +139,9 @@ class TrainingReport(keras.callbacks.Callback):
         if self._is_chief():
             self._write(epoch, row)
             message = input_advice(self._rows[-1])
-            if message and not self._is_told:
+            if message and not self._has_advised:
                 notice(_log, "%s", message)
-                self._is_told = True
+                self._has_advised = True
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         group_of(self.model.distribute_strategy).measure_steps(None)

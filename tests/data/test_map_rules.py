@@ -206,7 +206,7 @@ def test_reasons():
 
     assert why(lambda x: tf.abs(x - tf.reduce_mean(x, 0)), TABLE) == "may do something with whole batches (Mean)"
     assert why(lambda x: x + tf.random.uniform([]), TABLE) == "draws random numbers (RandomUniform)"
-    assert why(lambda x: (x, 1), TABLE) == "returns a value that has no row for each row it is given"
+    assert why(lambda x: (x, 1), TABLE) == "returns a value without a batch axis"
     assert why(lambda x: x, tf.ragged.constant([[1], [2, 3]])) == "takes ragged or sparse tensors, or datasets"
     fixed = tf.data.Dataset.from_tensors(TABLE).map(lambda x: x / x.shape[0])._map_func.function.graph
-    assert why_not_per_sample(fixed) == "was traced for a fixed number of rows"
+    assert why_not_per_sample(fixed) == "was traced for a fixed batch size"

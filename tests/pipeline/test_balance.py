@@ -5,7 +5,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.errors import refused
-from tfdist.cli.sources.layers import row_bytes
+from tfdist.cli.sources.layers import activation_bytes
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.balance import stage_starts
 from tfdist.pipeline.cut import cut
@@ -21,7 +21,7 @@ def uneven():
     return keras.Model(inputs, L.Dense(400)(L.Dense(200)(x)))
 
 
-def test_by_time_by_parameters_and_as_told():
+def test_by_time_by_parameters_and_by_list():
     model = uneven()
     assert stage_starts(model, 2, "parameters") == [0, 5]
     assert stage_starts(model, 2, "time") in ([0, 1], [0, 2])
@@ -34,7 +34,7 @@ def test_activation_sizes_between_layers():
     second = L.Dense(2)(first)
     model = keras.Model(inputs, [L.Dense(1)(L.Concatenate()([second, first])), second])
     # 3 numbers; those and 2; the 5 together, and the 2 that are an output; both outputs
-    assert row_bytes(model) == [12.0, 20.0, 28.0, 12.0]
+    assert activation_bytes(model) == [12.0, 20.0, 28.0, 12.0]
 
 
 def test_a_shape_that_is_not_known_cannot_be_timed():

@@ -33,7 +33,7 @@ def test_ranks_on_gpus_of_their_own_do_not_slow_each_other_down():
 
 def test_layouts():
     """Two layers that compute a second a sample, on two hosts with one rank each."""
-    profile = Profile([1.0, 1.0], [1e6, 1e6], [1.0, 0.0], fixed_s=0.0, row_s=1.0)
+    profile = Profile([1.0, 1.0], [1e6, 1e6], [1.0, 0.0], fixed_s=0.0, sample_s=1.0)
     slow = Network(Link(0.0, 1e12), Link(0.0, 1e5), 1e12)
     without, two = predict_layouts(profile, 32, 2, 1, FAST)
     assert (without.pipelines, without.stages, two.pipelines, two.stages) == (2, 1, 1, 2)
@@ -42,4 +42,4 @@ def test_layouts():
     assert two.weight_bytes == 1e6
     without, two = predict_layouts(profile, 32, 2, 1, slow)  # the all-reduce of 2 MB takes 20 s and more
     assert without.step_s > two.step_s
-    assert profile.with_step(32, 64.0).row_s == 2.0
+    assert profile.with_step(32, 64.0).sample_s == 2.0

@@ -24,12 +24,12 @@ def test_each_rank_gets_the_sum_of_all(size):
             if at[rank] == len(turns[rank]):
                 continue
             turn = turns[rank][at[rank]]
-            if turn.to is not None:
-                sent.setdefault((rank, turn.to), has[rank])  # sends do not block
-            if turn.of is None:
+            if turn.destination is not None:
+                sent.setdefault((rank, turn.destination), has[rank])  # sends do not block
+            if turn.source is None:
                 at[rank] += 1
-            elif (turn.of, rank) in sent:
-                received = sent.pop((turn.of, rank))
+            elif (turn.source, rank) in sent:
+                received = sent.pop((turn.source, rank))
                 assert not turn.adds or not received & has[rank]  # nothing is counted twice
                 has[rank], at[rank] = (received | has[rank] if turn.adds else received), at[rank] + 1
         assert at != before, "deadlock"

@@ -111,10 +111,14 @@ def name_and_shape(variable: tf.Variable) -> str:
     return re.sub(r"_\d+", "", variable_path(variable).rpartition("/")[2]) + f" {tuple(variable.shape)}"
 
 
+def read_copy(copy: tf.Variable) -> tf.Tensor:
+    """Reads one device's copy by a raw operation, in a third of the time of `read_value`."""
+    return tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype)
+
+
 def read_number(variable: tf.Variable) -> float:
-    """Reads a scalar variable by a raw operation: callbacks do so before each step, where each 0.1 ms counts."""
-    copy = first_copy(unwrap(variable))
-    return float(tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype).numpy())
+    """Reads a scalar variable, fast enough for callbacks to do so before each step."""
+    return float(read_copy(first_copy(unwrap(variable))).numpy())
 
 
 def write_number(variable: tf.Variable, value: float) -> None:

@@ -10,7 +10,7 @@ import rich.console
 import typer
 
 from tfdist._compat.deprecated import warn_of_fusion_bytes
-from tfdist.cli import answers
+from tfdist.cli import reports
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network
 from tfdist.errors import InvalidArgumentError
@@ -60,7 +60,7 @@ def plan(
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
     step_s, num_hosts = given_step_s or 0.1, hosts or 2
     spread_s = min(0.01, step_s / 10) if given_spread_s is None else given_spread_s
-    reports: dict[str, answers.Report] = {}
+    sections: dict[str, reports.Report] = {}
     try:
         check_model(model)
         if plot is not None and importlib.util.find_spec("matplotlib") is None:
@@ -78,7 +78,7 @@ def plan(
             return
         shapes = gradient_shapes(model)
         if pipeline:
-            reports["layouts"] = answers.layouts(model, batch_size, num_hosts, devices_per_host, found.network, given_step_s)
+            sections["layouts"] = reports.layouts(model, batch_size, num_hosts, devices_per_host, found.network, given_step_s)
     except (OSError, RuntimeError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     if save_network is not None:
@@ -87,27 +87,27 @@ def plan(
     buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
     bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
     if not pipeline or sync or plot:  # for thousands of ranks it takes half a minute
-        reduce_s = answers.predict_all_reduce(bucket_bytes, found.network, devices_per_host, max_devices)
+        reduce_s = reports.predict_all_reduce(bucket_bytes, found.network, devices_per_host, max_devices)
         about = f"{model}: {len(sizes_bytes)} gradients, {sum(sizes_bytes) / 1e6:.3g} MB"
-        reports["predicted_s"] = answers.all_reduce(reduce_s, found.network, devices_per_host, about)
+        sections["predicted_s"] = reports.all_reduce(reduce_s, found.network, devices_per_host, about)
     if mtbf_h and max_devices >= 4:  # the table starts there
-        reports["restarts"] = answers.failures(mtbf_h, checkpoint_s, restart_s, pause_s, max_devices)
+        sections["restarts"] = reports.failures(mtbf_h, checkpoint_s, restart_s, pause_s, max_devices)
     if sync:
-        reports["sync"] = answers.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
+        sections["sync"] = reports.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
     if advised:
         job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, 2 if slots is None else slots, exchange_s)
-        reports["advice"] = answers.advice(job, shapes, found.network, memory_gb and memory_gb * 1e9)
+        sections["advice"] = reports.advice(job, shapes, found.network, memory_gb and memory_gb * 1e9)
     if plot is not None:
-        answers.draw(reduce_s, model, plot)
+        reports.draw(reduce_s, model, plot)
     given = {"model": model, "gradient_bytes": sum(sizes_bytes), "devices_per_host": devices_per_host, "hosts": num_hosts}
     given |= {"step_s": step_s, "network": found.network.to_dict(), "remark": found.remark}
     if as_json:
         defaults: dict[str, object] = {"predicted_s": {}, "restarts": {}, "sync": {}}
-        numbers = {name: report.numbers for name, report in reports.items()}
-        remarks = [remark for report in reports.values() for remark in report.remarks]
+        numbers = {name: report.numbers for name, report in sections.items()}
+        remarks = [remark for report in sections.values() for remark in report.remarks]
         typer.echo(json.dumps({**given, **defaults, **numbers, "said": remarks}, indent=1))
         return
-    for report in reports.values():
+    for report in sections.values():
         rich.console.Console().print(report.table)
         for remark in report.remarks:
             typer.echo(remark)

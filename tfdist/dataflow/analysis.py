@@ -32,7 +32,7 @@ class Analysis:
 
     Args:
         sources: Knows the operations behind tensors, and what variables hold.
-        warn: Is told why a result may differ from one process.
+        warn: Is called with the reason why a result may differ from one process.
         conversions: Rebuilds tensors. Without it, `CannotConvertError` is raised where that is needed.
 
     Attributes:
@@ -233,10 +233,10 @@ class Analysis:
 
     def _carried(self, body: tf.Graph, given: list[Dependence | None]) -> list[Dependence | None]:
         """The arguments of a loop's later iterations, in which a sum may have passed from one variable to another."""
-        places = [place for place, each in enumerate(body.outputs) if each.dtype.is_floating and each.shape.rank == 0]
-        for _ in places:
+        args = [arg for arg, each in enumerate(body.outputs) if each.dtype.is_floating and each.shape.rank == 0]
+        for _ in args:
             before = given
-            given = [self._within(body, before, place) if place in places else each for place, each in enumerate(before)]
+            given = [self._within(body, before, arg) if arg in args else each for arg, each in enumerate(before)]
             if given == before:
                 break
         return given

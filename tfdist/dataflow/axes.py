@@ -24,8 +24,8 @@ SCATTERS = ("Bincount", "DenseBincount", "ScatterNd", "TensorScatterAdd", "Unsor
 def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
     """The batch axis of one output, where some input has such an axis, or holds the batch size."""
     batched = [
-        Batched(place, each.axis, operation.inputs[place].shape.rank or 0)
-        for place, each in enumerate(inputs)
+        Batched(arg, each.axis, operation.inputs[arg].shape.rank or 0)
+        for arg, each in enumerate(inputs)
         if each.form is Form.SAMPLES
     ]
     if operation.type in _IRREGULAR:
@@ -38,27 +38,27 @@ def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Fl
     shape = operation.outputs[index].shape
     if flow and flow.effect is Effect.KEPT and shape.rank == 0 and operation.outputs[index].dtype != tf.variant:
         return Flow(Effect.UNKNOWN)  # its input had no known shape, and turns out to be a scalar
-    is_guessed = not all(inputs[each.place].is_certain for each in batched)
+    is_guessed = not all(inputs[each.arg].is_certain for each in batched)
     if flow and is_guessed and flow.effect not in (Effect.KEPT, Effect.COMPARED) and shape.rank and shape.num_elements() != 1:
         # If the axis was guessed wrongly, this result still has it, and must not be combined with other replicas' results.
         if not shape.is_fully_defined():
             flow = None
-        elif operation.inputs[batched[0].place].shape.is_fully_defined():
+        elif operation.inputs[batched[0].arg].shape.is_fully_defined():
             flow = Flow(Effect.UNKNOWN)
     # A recurrent layer's loop holds the samples in a list over time, which says more than its initial state.
-    lists = [each for each in batched if operation.inputs[each.place].dtype == tf.variant]
+    lists = [each for each in batched if operation.inputs[each.arg].dtype == tf.variant]
     return flow or _by_shape(operation, (lists or batched)[0], index)
 
 
 def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
     """Looks for a dimension of the output that is as long as the batch axis, or whose length is just as unknown."""
     shape = operation.outputs[index].shape
-    is_list = operation.inputs[source.place].dtype == tf.variant
+    is_list = operation.inputs[source.arg].dtype == tf.variant
     if operation.outputs[index].dtype == tf.variant and "While" in operation.type and not is_list:
         return Flow(Effect.KEPT, 1, is_certain=False)  # a list with an element for each iteration, which may hold all samples
     if shape.rank is None or operation.outputs[index].dtype == tf.variant:
         return Flow(Effect.KEPT, source.axis, is_certain=False)
-    size = operation.inputs[source.place].shape[source.axis] if source.axis < source.rank else None
+    size = operation.inputs[source.arg].shape[source.axis] if source.axis < source.rank else None
     candidates = [axis for axis, length in enumerate(shape) if length is None or length == size]
     if operation.type == "TensorListStack" and source.axis:
         candidates = [axis for axis in candidates if axis]
@@ -135,7 +135,7 @@ def _contract(operation: Operation, batched: list[Batched], inputs: Sequence[Dep
         first, second = map(operation.get_attr, names)
         specs = ["...ji" if first else "...ij", "...kj" if second else "...jk", "...ik"]
     *given, result = (_subscripts(spec, rank) for spec, rank in zip(specs, ranks, strict=True))
-    used = {given[each.place][each.axis] for each in batched}
+    used = {given[each.arg][each.axis] for each in batched}
     if len(used) > 1:
         return Flow(Effect.COMPARED)
     (subscript,) = used
@@ -195,28 +195,28 @@ def _strided_slice(operation: Operation, batched: list[Batched], inputs: Sequenc
         return None
     new, shrink, ellipsis = (operation.get_attr(f"{name}_mask") for name in ("new_axis", "shrink_axis", "ellipsis"))
     given = made = 0
-    for place in range(count):
-        if new >> place & 1:
+    for entry in range(count):
+        if new >> entry & 1:
             made += 1
             continue
-        width = source.rank - given - sum(not new >> later & 1 for later in range(place + 1, count)) if ellipsis >> place & 1 else 1
+        width = source.rank - given - sum(not new >> later & 1 for later in range(entry + 1, count)) if ellipsis >> entry & 1 else 1
         if given + width > source.axis:
-            if ellipsis >> place & 1:
+            if ellipsis >> entry & 1:
                 break
-            if shrink >> place & 1:
+            if shrink >> entry & 1:
                 return Flow(Effect.UNKNOWN)
-            return _part_of_batch(operation, inputs, place)._replace(axis=made)
-        given, made = given + width, made + (0 if shrink >> place & 1 else width)
+            return _part_of_batch(operation, inputs, entry)._replace(axis=made)
+        given, made = given + width, made + (0 if shrink >> entry & 1 else width)
     return Flow(Effect.KEPT, made + source.axis - given)
 
 
-def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], place: int) -> Flow:
+def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], entry: int) -> Flow:
     """A slice along the batch axis: all of it, a multiple of the batch size, or samples chosen by their position."""
-    is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << place
+    is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << entry
     strides = tf.get_static_value(operation.inputs[3])
     by_size = [each for each in inputs[1:3] if each.form is Form.SIZE]
     is_multiple = by_size and not any(math.isnan(degree) for each in by_size for degree in each.degrees)
-    is_plain = strides is not None and strides[place] == 1 and (is_whole or is_multiple)
+    is_plain = strides is not None and strides[entry] == 1 and (is_whole or is_multiple)
     if is_plain or not operation.inputs[0].dtype.is_floating:
         return Flow(Effect.KEPT)
     return Flow(Effect.COMPARED, is_certain=False)
@@ -227,7 +227,7 @@ def _gather(operation: Operation, batched: list[Batched], inputs: Sequence[Depen
     axes = [0] if operation.type == "ResourceGather" else static_axes(operation, 2, operation.inputs[0].shape.rank or 0)
     if axes is None:
         return None
-    if batched[-1].place == 1:
+    if batched[-1].arg == 1:
         picks_samples = len(batched) == 2 and axes[0] == batched[0].axis and operation.outputs[0].dtype.is_floating
         # A mask's positions keep the order, and a shuffle is random in one process too.
         if picks_samples and inputs[0].is_regular and inputs[1].is_regular and not inputs[1].is_random:
@@ -240,13 +240,13 @@ def _gather(operation: Operation, batched: list[Batched], inputs: Sequence[Depen
 def _scatter(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
     """Values that are added into bins: one bin for each sample, or bins of the whole batch, as of a confusion matrix."""
     shape = operation.outputs[0].shape
-    if operation.type == "UnsortedSegmentSum" and batched[0].place == 0:
+    if operation.type == "UnsortedSegmentSum" and batched[0].arg == 0:
         indexed = operation.inputs[1].shape.rank
         if indexed is not None and batched[0].axis >= indexed:
             return Flow(Effect.KEPT, batched[0].axis - indexed + 1)
     elif operation.type in ("ScatterNd", "TensorScatterAdd") and len(batched) == 1:
         source, indices = batched[0], int(operation.type == "TensorScatterAdd")
-        if source.place == indices + 1 and shape.rank and source.rank:  # all samples are scattered to the same places
+        if source.arg == indices + 1 and shape.rank and source.rank:  # all samples are scattered to the same places
             return Flow(Effect.KEPT, max(0, source.axis + shape.rank - source.rank), is_certain=False)
     bins = inputs[{"Bincount": 1, "DenseBincount": 1, "TensorScatterAdd": 0}.get(operation.type, 2)]
     is_per_sample = operation.type == "DenseBincount" and batched[0].rank != 1
@@ -259,7 +259,7 @@ def _split(operation: Operation, batched: list[Batched], inputs: Sequence[Depend
     """Along the batch axis, it either undoes a concatenation, or picks samples by their position."""
     source = batched[0]
     axes = static_axes(operation, 0 if operation.type == "Split" else 2, source.rank) or []
-    is_by_position = source.axis in axes and operation.outputs[0].dtype.is_floating and not inputs[source.place].is_stacked
+    is_by_position = source.axis in axes and operation.outputs[0].dtype.is_floating and not inputs[source.arg].is_stacked
     return Flow(Effect.COMPARED, is_certain=False) if is_by_position else Flow(Effect.KEPT, source.axis)
 
 

@@ -66,10 +66,10 @@ class Replica(Protocol):
         """Concatenates the replicas' tensors along axis 0, without a gradient."""
 
     def warn(self, reason: str) -> None:
-        """Says once that the step may differ from one process."""
+        """Warns once that the step may differ from one process."""
 
     def log(self, decision: str) -> None:
-        """Says once how a loss was understood."""
+        """Logs once how a loss was understood."""
 
 
 class Value(NamedTuple):

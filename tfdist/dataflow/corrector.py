@@ -124,12 +124,12 @@ class Corrector:
                 for each in sources
             ]
         # The gradient of a source that was rebuilt may reach the original or the copy.
-        copies = [place for place, source in enumerate(by) if source.tensor is not sources[place]]
+        copies = [position for position, source in enumerate(by) if source.tensor is not sources[position]]
         with using(None):
-            found = gradients_of([loss.tensor for loss in losses], [*sources, *(by[place].tensor for place in copies)])
+            found = gradients_of([loss.tensor for loss in losses], [*sources, *(by[position].tensor for position in copies)])
         gradients = found[: len(sources)]
-        for place, of_copy in zip(copies, found[len(sources) :], strict=True):
-            gradients[place] = gradients[place] if of_copy is None else of_copy
+        for position, of_copy in zip(copies, found[len(sources) :], strict=True):
+            gradients[position] = gradients[position] if of_copy is None else of_copy
         term = losses[0].dependence
         degree, factor = term.scale
         partial = Dependence(Form.PARTIAL, degree, factor)

@@ -35,14 +35,14 @@ class Flow(NamedTuple):
 class Batched(NamedTuple):
     """An input with a batch axis; `rank` is 0 if it is not known."""
 
-    place: int
+    arg: int
     axis: int
     rank: int
 
 
-def static_axes(operation: Operation, place: int, rank: int) -> list[int] | None:
+def static_axes(operation: Operation, arg: int, rank: int) -> list[int] | None:
     """The axes that an input names, counted from 0; None if they are not known."""
-    values = tf.get_static_value(operation.inputs[place])
+    values = tf.get_static_value(operation.inputs[arg])
     if values is None or (not rank and np.any(values < 0)):
         return None
     return [int(axis) + rank if axis < 0 else int(axis) for axis in np.ravel(values)]

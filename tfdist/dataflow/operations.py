@@ -2,7 +2,9 @@
 
 import contextlib
 import dataclasses
+import itertools
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
@@ -55,7 +57,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Records in here; `calling_back` must be active too."""
+        """Records in here; operations that miss the fast path only while `execute` is `execute_with_callbacks`."""
         context.context().add_op_callback(self._record)
         try:
             yield
@@ -83,23 +85,9 @@ class Recorder:
             self._on_read(operation)
 
 
-@contextlib.contextmanager
-def calling_back() -> Iterator[None]:
-    """Makes operations that miss TensorFlow's fast path call recorders too. It is process-wide, so it spans all replicas."""
-    before, execute.execute = execute.execute, execute.execute_with_callbacks
-    try:
-        yield
-    finally:
-        execute.execute = before
-
-
 def _is_in_custom_gradient() -> bool:
-    frame = sys._getframe(2)
-    for _ in range(_CUSTOM_GRADIENT_DEPTH):
-        if frame.f_code.co_name == "_eager_mode_decorator" or frame.f_back is None:
-            break
-        frame = frame.f_back
-    return frame.f_code.co_name == "_eager_mode_decorator"
+    frames = itertools.islice(traceback.walk_stack(sys._getframe(2)), _CUSTOM_GRADIENT_DEPTH + 1)
+    return any(frame.f_code.co_name == "_eager_mode_decorator" for frame, _ in frames)
 
 
 def label(tensor: tf.Tensor, dependence: Dependence) -> None:

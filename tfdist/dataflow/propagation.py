@@ -67,13 +67,9 @@ class Propagation:
         if Form.SAMPLES in forms or (Form.SIZE in forms and not is_numeric):
             return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
         prepared = []
-        for place, (original, value) in enumerate(zip(operation.inputs, inputs, strict=True)):
-            is_term = is_numeric or place in _terms_of(operation)
-            if (
-                original.dtype.is_integer
-                and not is_term
-                and (place or operation.type in ("Fill", "Range") or _is_random(operation))
-            ):
+        for arg, (original, value) in enumerate(zip(operation.inputs, inputs, strict=True)):
+            is_term = is_numeric or arg in _terms_of(operation)
+            if original.dtype.is_integer and not is_term and (arg or operation.type in ("Fill", "Range") or _is_random(operation)):
                 value = self._beside_samples(operation, original, value)  # a shape or an index
             elif value.dependence.form is Form.SIZE:
                 value = Value(value.tensor, sizes.as_number(value.dependence))
@@ -110,18 +106,18 @@ class Propagation:
     def _linearize(self, operation: Operation, inputs: list[Value]) -> tuple[list[Value], Dependence]:
         """Makes the inputs exact that the operation is not linear in; also returns the degree and factor of its result."""
         if operation.type in _PRODUCTS | _QUOTIENTS:
-            partial = [place for place, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL]
+            partial = [arg for arg, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL]
             is_quotient = operation.type in _QUOTIENTS
             # The largest stays local, so that the least is sent.
-            kept = 0 if is_quotient else max(partial, key=lambda place: inputs[place].tensor.shape.num_elements() or 0, default=0)
-            inputs = [self._argument(each) if place in partial and place != kept else each for place, each in enumerate(inputs)]
+            kept = 0 if is_quotient else max(partial, key=lambda arg: inputs[arg].tensor.shape.num_elements() or 0, default=0)
+            inputs = [self._argument(each) if arg in partial and arg != kept else each for arg, each in enumerate(inputs)]
             product = _product(operation, [each.dependence for each in inputs])
             return inputs, product.but(degree=0) if _has_doubt(inputs) else product
-        places = _terms_of(operation)
-        inputs = [each if place in places else self._argument(each) for place, each in enumerate(inputs)]
-        terms = [place for place in places if not inputs[place].dependence.is_zero]
-        if len({inputs[place].dependence.scale for place in terms}) > 1:
-            if self._analysis.conversions is None and all(_is_part_of_sum(inputs[place].dependence) for place in terms):
+        args = _terms_of(operation)
+        inputs = [each if arg in args else self._argument(each) for arg, each in enumerate(inputs)]
+        terms = [arg for arg in args if not inputs[arg].dependence.is_zero]
+        if len({inputs[arg].dependence.scale for arg in terms}) > 1:
+            if self._analysis.conversions is None and all(_is_part_of_sum(inputs[arg].dependence) for arg in terms):
                 return inputs, Dependence(degree=1)
             is_local = operation.outputs[0].dtype.is_floating and all(each.dependence.form is not Form.SAMPLES for each in inputs)
             common = (
@@ -129,13 +125,13 @@ class Propagation:
                 if self._analysis.conversions is not None and is_local and not _has_doubt(inputs)
                 else 0
             )
-            for place in terms:
+            for arg in terms:
                 if is_local and (conversions := self._analysis.conversions) is not None:
-                    inputs[place] = Value(inputs[place].tensor, conversions.settle(inputs[place].dependence))
-                inputs[place] = self._analysis.rescale(inputs[place], common) if is_local else self._argument(inputs[place])
-        found = [inputs[place].dependence for place in terms]
+                    inputs[arg] = Value(inputs[arg].tensor, conversions.settle(inputs[arg].dependence))
+                inputs[arg] = self._analysis.rescale(inputs[arg], common) if is_local else self._argument(inputs[arg])
+        found = [inputs[arg].dependence for arg in terms]
         if not found:
-            return inputs, Dependence(is_zero=bool(places))
+            return inputs, Dependence(is_zero=bool(args))
         variable = [each for each in found if not each.is_constant] or found
         degree, factor = found[0].scale if len(found) > 1 else (found[0].degree, found[0].factor)
         sets = [each.constants for each in variable if each.constants is not None]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist.data.map_analysis.rules import static_slice
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import Operation
 
@@ -78,8 +79,8 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
     if kind == "Prod":
         return [first.sum()]
     if kind in ("GatherV2", "Slice", "StridedSlice"):
-        places = _places(operation, len(first))
-        return [math.nan] if places is None else list(np.ravel(first[places]))
+        positions = static_slice(operation) if kind == "StridedSlice" else _positions(operation, len(first))
+        return [math.nan] if positions is None else list(np.ravel(first[positions]))
     if kind == "SelectV2" or len({len(each) for each in inputs} - {1}) > 1:
         return [math.nan] * max(map(len, inputs))
     first, second = np.broadcast_arrays(first, inputs[-1])
@@ -90,18 +91,11 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
     return list(np.where(first == second, 0 if kind == "FloorDiv" else first, math.nan))
 
 
-def _places(operation: Operation, length: int) -> np.ndarray | slice | None:
-    """Which elements of a vector an operation picks; None if that is not known."""
+def _positions(operation: Operation, length: int) -> np.ndarray | slice | None:
+    """Which elements of a vector a `GatherV2` or `Slice` takes; None if that is not known."""
     values = [tf.get_static_value(tensor) for tensor in operation.inputs[1:]]
     if any(value is None for value in values):
         return None
     if operation.type == "GatherV2":
         return values[0] if np.all(values[0] < length) else None
-    if operation.type == "Slice":
-        return slice(values[0][0], None if values[1][0] < 0 else values[0][0] + values[1][0])
-    if len(values[0]) != 1 or operation.get_attr("new_axis_mask") or operation.get_attr("ellipsis_mask"):
-        return None
-    if operation.get_attr("shrink_axis_mask"):
-        return values[0]
-    begin, end = (None if operation.get_attr(f"{name}_mask") else values[place][0] for place, name in enumerate(("begin", "end")))
-    return slice(begin, end, values[2][0])
+    return slice(values[0][0], None if values[1][0] < 0 else values[0][0] + values[1][0])

@@ -1,4 +1,4 @@
-"""The callbacks by which a worker joins a running `fit`."""
+"""The callback by which a worker joins a running `fit`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class JoinCallback(keras.callbacks.Callback):
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._call = running_fit()
 
-    def join(self) -> None:
+    def join(self, logs: object = None) -> None:
         """Joins the job, on a joining worker; called after all `on_train_begin`."""
         if not self._recovery.is_joining or self._recovery.skips_fit:
             return
@@ -61,7 +61,7 @@ class JoinCallback(keras.callbacks.Callback):
         runner_of(self.model.distribute_strategy).sync.join(self.model)
         self._recovery.join()
         set_random_state(random)  # the job may have shuffled with it at the end of each epoch
-        self._resume(TrainingPosition(**self._received["place"]), self._received["validated"])
+        self._resume(self._received["position"], self._received["validated"])
 
     def _resume(self, position: TrainingPosition, validated: int) -> None:
         """Resumes at a position, with the data reshuffled as often as the job's."""
@@ -78,16 +78,16 @@ class JoinCallback(keras.callbacks.Callback):
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._batch, self._stage = batch, "step"
         if self._received:
-            skip_to(TrainingPosition(**self._received["place"]))
+            skip_to(self._received["position"])
             # These counters tell callbacks not to save or measure now, as the job already has.
-            callback_states.restore_replicated(fit_callbacks(), self._received["numbers"])
+            callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
 
-    def begin_first_step(self) -> None:
+    def begin_first_step(self, batch: int, logs: object = None) -> None:
         """Starts the first step of a worker that has joined; called after all `on_train_batch_begin`."""
         if self._received:
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
-            callback_states.restore_replicated(fit_callbacks(), self._received["numbers"])
+            callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
             self._received, self._values = {}, []
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -110,8 +110,8 @@ class JoinCallback(keras.callbacks.Callback):
         """The rest of the state that it receives."""
         position = self._call.epochs.position_within_epoch(self._epoch, self._batch)
         callbacks = fit_callbacks()
-        states = {"callbacks": callback_states.collect(callbacks), "numbers": callback_states.collect_replicated(callbacks)}
-        return {**states, "place": position._asdict(), "validated": self._validated, "random": random_state()}
+        states = {"callbacks": callback_states.collect(callbacks), "replicated": callback_states.collect_replicated(callbacks)}
+        return {**states, "position": position, "validated": self._validated, "random": random_state()}
 
     def save(self) -> bool:
         """Asks the callbacks for a checkpoint of the current position; returns whether one was written."""
@@ -140,17 +140,3 @@ class JoinCallback(keras.callbacks.Callback):
         runner_of(self.model.distribute_strategy).state.restore(self._values)
         callback_states.restore(fit_callbacks(), self._received["callbacks"])
         set_random_state(self._received["random"])
-
-
-class LastJoinCallback(keras.callbacks.Callback):
-    """The last callback, which runs the parts of `JoinCallback` that must follow all other callbacks."""
-
-    def __init__(self, first: JoinCallback) -> None:
-        super().__init__()
-        self._first = first
-
-    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
-        self._first.join()
-
-    def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._first.begin_first_step()

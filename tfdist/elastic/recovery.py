@@ -162,10 +162,11 @@ class ElasticRecovery(Recovery):
     def wrap_callbacks(
         self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
     ) -> list[keras.callbacks.Callback]:
-        from tfdist.elastic.join import JoinCallback, LastJoinCallback  # they subclass Keras: see `_compat/keras_version.py`
+        from tfdist.elastic.join import JoinCallback  # it subclasses Keras: see `_compat/keras_version.py`
 
         self._callback, self._on_reconfigure = JoinCallback(self), on_reconfigure
-        return [self._callback, *callbacks, LastJoinCallback(self._callback)]
+        hooks = {"on_train_begin": self._callback.join, "on_train_batch_begin": self._callback.begin_first_step}
+        return [self._callback, *callbacks, keras.callbacks.LambdaCallback(**hooks)]
 
     def share_fit_end(self, position: tuple[object, ...] = (), resume: Callable[..., None] = lambda *position: None) -> None:
         """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""

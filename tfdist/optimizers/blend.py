@@ -74,13 +74,13 @@ class Blend(Wrapper):
     def create_variables(self, variables: list[tf.Variable]) -> None:
         build(self.second_optimizer, variables)
 
-    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
+    def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
         share = tf.identity(unwrap(self.second_share))
         before = _values(variables)
-        apply_reduced(self.inner_optimizer, sums, variables)
+        apply_reduced(self.inner_optimizer, reduced, variables)
         after_first = _values(variables)
         _assign(variables, before, self._set_second_rate)
-        apply_reduced(self.second_optimizer, sums, variables)
+        apply_reduced(self.second_optimizer, reduced, variables)
         _assign(variables, [_mix(*pair, share) for pair in zip(after_first, _values(variables), strict=True)])
 
     @property

@@ -72,8 +72,8 @@ class GlobalClip(Wrapper):
         self._norms = (clipnorm, global_clipnorm)
         self.needs_all_gradients = global_clipnorm is not None
 
-    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
-        apply_reduced(self.inner_optimizer, clip(sums, *self._norms), variables)
+    def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
+        apply_reduced(self.inner_optimizer, clip(reduced, *self._norms), variables)
 
     def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms

@@ -87,7 +87,7 @@ class GradientAccumulation(Wrapper):
         """The number of batches accumulated so far, and the number per update."""
         return int(read_number(self._batch)), int(read_number(self.steps))
 
-    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
+    def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
         raise UnsupportedError(
             "`GradientAccumulation` needs the gradients of each replica, before the all-reduce: make it the outer wrapper."
         )

@@ -118,8 +118,8 @@ class KFAC(Wrapper):
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         self.apply_reduced(reduce_to_owners(gradients, variables), variables)
 
-    def apply_reduced(self, sums: list[Gradient], variables: list[tf.Variable]) -> None:
-        given = {self.index_of(variable): merge_duplicates(total) for total, variable in zip(sums, variables, strict=True)}
+    def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
+        given = {self.index_of(variable): merge_duplicates(total) for total, variable in zip(reduced, variables, strict=True)}
         context = tf.distribute.get_replica_context()
         context.merge_call(lambda distribution: self._update_curvature(distribution, given.keys()))
         preconditioned, inner_product = self._curvature().precondition(given)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
@@ -95,9 +93,6 @@ class RMSpropToSGD(Optimizer):
             velocity.assign(self.momentum * velocity - rate * gradient)
         by_sgd, by_rmsprop = velocities
         variable.assign_add(tf.where(learning_rate > 0, learning_rate * by_sgd + by_rmsprop, 0))
-
-    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
-        super().load_own_variables(with_added_slots(self, store))
 
     def get_config(self) -> dict[str, object]:
         return {**super().get_config(), **{name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")}}

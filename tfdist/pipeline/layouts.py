@@ -24,14 +24,14 @@ class Profile(NamedTuple):
 
     layer_s: Sequence[float]  # forward and backward; only their proportions count
     layer_bytes: Sequence[float]  # of weights
-    row_bytes: Sequence[float]  # of a sample's activations after each layer, where the model may be cut
+    activation_bytes: Sequence[float]  # of a sample's activations after each layer, where the model may be cut
     fixed_s: float  # of a forward and a backward pass of an empty batch
-    row_s: float  # what each sample adds
+    sample_s: float  # what each sample adds
 
     def with_step(self, batch: int, step_s: float) -> Profile:
         """Scales the times to the step time that `fit` shows in one process."""
-        factor = step_s / (self.fixed_s + batch * self.row_s)
-        return self._replace(fixed_s=factor * self.fixed_s, row_s=factor * self.row_s)
+        factor = step_s / (self.fixed_s + batch * self.sample_s)
+        return self._replace(fixed_s=factor * self.fixed_s, sample_s=factor * self.sample_s)
 
 
 class Layout(NamedTuple):
@@ -74,11 +74,11 @@ def _predict(
     profile: Profile, samples: float, stages: int, microbatches: int, host_of: Sequence[int], network: Network, share_cores: bool
 ) -> Layout:
     parts = list(itertools.pairwise([*partition(profile.layer_s, stages), len(profile.layer_s)]))
-    whole_s = profile.fixed_s + profile.row_s * samples / microbatches
+    whole_s = profile.fixed_s + profile.sample_s * samples / microbatches
     costs = []
     for start, end in parts:
         time_s = whole_s * sum(profile.layer_s[start:end]) / sum(profile.layer_s)
-        sent_bytes = profile.row_bytes[end - 1] * samples / microbatches
+        sent_bytes = profile.activation_bytes[end - 1] * samples / microbatches
         costs.append(StageCost((1 - BACKWARD) * time_s, BACKWARD * time_s, sent_bytes))
     pipelines = pipelines_of(len(host_of), stages)
     step_s = passes_s(eager_1f1b(stages, microbatches), costs, pipelines, host_of, network, share_cores=share_cores)
@@ -91,8 +91,8 @@ def _predict(
 
 def _all_reduce_s(ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network) -> float:
     """The time of an all-reduce over the ranks that have the same stage."""
-    places = [host_of[rank] for rank in ranks]
-    hosts = [[number for number, place in enumerate(places) if place == host] for host in sorted(set(places))]
+    rank_hosts = [host_of[rank] for rank in ranks]
+    hosts = [[number for number, each in enumerate(rank_hosts) if each == host] for host in sorted(set(rank_hosts))]
     return min(predict_s(hosts, math.ceil(size_bytes), network).values())
 
 

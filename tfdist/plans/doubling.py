@@ -8,8 +8,8 @@ from tfdist.plans.cost import Network
 class Turn(NamedTuple):
     """One round of one rank."""
 
-    to: int | None  # the rank to send the partial sum to
-    of: int | None  # the rank to receive from
+    destination: int | None  # the rank to send the partial sum to
+    source: int | None  # the rank to receive from
     adds: bool = True  # whether the received value is added to the partial sum, or replaces it
 
 
@@ -45,5 +45,5 @@ def doubling_s(size: int, ranks_per_host: int, network: Network) -> float:
         >>> doubling_s(8, 2, Network(Link(1.0, 1.0), Link(10.0, 1.0), 1.0))
         21.0
     """
-    distances = [size if turn.of is None else turn.of for turn in doubling(0, size)]
+    distances = [size if turn.source is None else turn.source for turn in doubling(0, size)]
     return sum(network.inside.latency_s if distance < ranks_per_host else network.across.latency_s for distance in distances)

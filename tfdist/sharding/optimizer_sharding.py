@@ -114,8 +114,10 @@ class OptimizerSharding(PartitionedUpdater):
         found = self._group.broadcast_from(values, places)
         are_split = [part.stop - part.start > 1 for part in parts]
         changed = [index for index, part in enumerate(parts) if are_split[index] or places[part.start] != self.place]
-        news = self._group.mirror([tf.concat(found[parts[index]], 0) for index in changed], [variables[index] for index in changed])
-        for index, new in zip(changed, news, strict=True):
+        mirrored = self._group.mirror(
+            [tf.concat(found[parts[index]], 0) for index in changed], [variables[index] for index in changed]
+        )
+        for index, new in zip(changed, mirrored, strict=True):
             for copy, value in zip(copies(variables[index]), self._runner.context.copies(new), strict=True):
                 with tf.device(copy.device):
                     fill(copy, value) if are_split[index] else copy.assign(value)

@@ -14,7 +14,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
-from tfdist._compat.variables import all_variables, finalize_layers, first_copy, total_of, training_variables_of
+from tfdist._compat.variables import all_variables, finalize_layers, first_copy, read_copy, total_of, training_variables_of
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.store import assign, replicated
@@ -101,7 +101,7 @@ def _portable_name(variable: tf.Variable) -> str:
 def _fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
     """A checksum of the first elements, or of all: these are summed as integers, which is as fast as reading them."""
     try:
-        values = tf.raw_ops.ReadVariableOp(resource=variable.handle, dtype=variable.dtype)  # `read_value` takes three times as long
+        values = read_copy(variable)
     except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):  # the first run of a step initializes it
         return before
     if not is_thorough and "GPU" in variable.device:  # only the compared elements are copied to the host

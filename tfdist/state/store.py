@@ -11,7 +11,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import all_copies, copies, finalize_layers, total_of
+from tfdist._compat.variables import all_copies, copies, finalize_layers, read_copy, total_of
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import RankMismatchError
@@ -53,7 +53,7 @@ class StateStore:
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
-        self._variables: list[weakref.ref[tf.Variable]] = []
+        self._variables: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
         self._providers: dict[str, Stateful] = {}
 
     def register(self, key: str, provider: Stateful) -> None:
@@ -62,7 +62,7 @@ class StateStore:
 
     def track(self, variable: tf.Variable) -> None:
         """Remembers a variable for as long as it lives."""
-        self._variables.append(weakref.ref(variable, self._variables.remove))
+        self._variables[id(variable)] = variable
 
     def state_dict(self, model: keras.Model) -> StateDict:
         """The variables of a model and its optimizers, each provider's state, and the random generators; all ranks must call it."""
@@ -81,8 +81,8 @@ class StateStore:
 
     def snapshot(self, variables: Iterable[tf.Variable] | None = None) -> Snapshot:
         """The values of some variables, or of all; TensorFlow copies a buffer only if it is written to while it is held."""
-        variables = self._alive() if variables is None else variables
-        return [(copy, _read(copy)) for variable in variables for copy in all_copies(variable) if _is_initialized(copy)]
+        variables = self._variables.values() if variables is None else variables
+        return [(copy, read_copy(copy)) for variable in variables for copy in all_copies(variable) if _is_initialized(copy)]
 
     def restore(self, snapshot: Snapshot) -> None:
         """Writes those values back; a shard may have had another shape."""
@@ -91,7 +91,7 @@ class StateStore:
 
     def values_of(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
         """What `send` needs of some variables, as they are now."""
-        return [_read(all_copies(variable)[-1]) for variable in replicated(variables)]
+        return [read_copy(all_copies(variable)[-1]) for variable in replicated(variables)]
 
     def send(self, variables: Sequence[tf.Variable], values: list[tf.Tensor], control: ControlPlane, root: int) -> None:
         """Broadcasts the values that variables have, or had; ranks that need none of them call this too."""
@@ -113,13 +113,10 @@ class StateStore:
 
     def redistribute_metrics(self) -> None:
         """Divides each metric's total among the replicas again: a lost rank has taken its part along."""
-        for variable in self._alive():
+        for variable in self._variables.values():
             total = total_of(variable)
             if total is not None:
                 variable.distribute_total(total.read_value())
-
-    def _alive(self) -> list[tf.Variable]:
-        return [variable for variable in (each() for each in self._variables) if variable is not None]
 
 
 def assign(variable: tf.Variable, value: tf.Tensor | np.ndarray) -> None:
@@ -134,10 +131,6 @@ def assign(variable: tf.Variable, value: tf.Tensor | np.ndarray) -> None:
 def replicated(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
     """Those that are the same on all ranks, and can be sent."""
     return [variable for variable in variables if variable.dtype != tf.string and placement_of(variable) is REPLICATED]
-
-
-def _read(copy: tf.Variable) -> tf.Tensor:
-    return tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype)
 
 
 def _describe(variables: Sequence[tf.Variable]) -> bytes:

@@ -35,14 +35,14 @@ def apply_local(optimizer: keras.optimizers.Optimizer, gradients: Gradients, var
         optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
 
 
-def apply_reduced(optimizer: keras.optimizers.Optimizer, sums: Gradients, variables: Variables) -> None:
+def apply_reduced(optimizer: keras.optimizers.Optimizer, reduced: Gradients, variables: Variables) -> None:
     """Applies gradients that are already reduced over all replicas."""
-    pairs = list(zip(sums, variables, strict=True))
+    pairs = list(zip(reduced, variables, strict=True))
     if hasattr(optimizer, "apply_reduced"):
-        optimizer.apply_reduced(sums, variables)
+        optimizer.apply_reduced(reduced, variables)
     elif KERAS_3:
         with given_reduced(optimizer):
-            optimizer.apply(sums, variables)
+            optimizer.apply(reduced, variables)
     elif hasattr(optimizer, "aggregate_gradients"):
         optimizer.apply_gradients(pairs, skip_gradients_aggregation=True)
     else:

@@ -121,6 +121,9 @@ class Slots:
 
     index_of = index_of
 
+    def load_own_variables(self: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]) -> None:
+        keras.optimizers.Optimizer.load_own_variables(self, with_added_slots(self, store))
+
     def add_slots(
         self: keras.optimizers.Optimizer,
         variables: Sequence[tf.Variable],
@@ -169,7 +172,7 @@ class Slots:
 
 
 def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    """The ids of those variables, also of inner optimizers. Each class lists in `slots_since_1_0` slots that may restart at 0."""
+    """The ids of the slots that 0.1.0 did not save, also of inner optimizers: `slots_since_1_0`, which may restart at 0."""
     return {id(slot) for each in nested(optimizer) for name in getattr(each, "slots_since_1_0", ()) for slot in each.slots(name)}
 
 

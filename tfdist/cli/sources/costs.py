@@ -2,8 +2,9 @@
 
 import math
 import statistics
-import time
+import timeit
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 import tensorflow as tf
@@ -88,8 +89,8 @@ def measure_exchange(step_s: float) -> float:
     )
     for step in (alone, together):
         step(tf.constant(1))  # traced
-    times = max(1, round(50 * min(step_s, _LONGEST_S) / _time_s(alone, tf.constant(50))))
-    found_s = [[_time_s(step, tf.constant(times)) for step in (together, alone)] for _ in range(_EXCHANGES)]
+    times = tf.constant(max(1, round(50 * min(step_s, _LONGEST_S) / timeit.timeit(partial(alone, tf.constant(50)), number=1))))
+    found_s = [[timeit.timeit(partial(step, times), number=1) for step in (together, alone)] for _ in range(_EXCHANGES)]
     with_reduce_s, without_s = map(statistics.median, zip(*found_s, strict=True))
     # A rank that is faster than the others waits for them, which is no cost of the exchange.
     mean_s = strategy.extended.group.all_gather_stacked(np.array(with_reduce_s - without_s)).mean()
@@ -98,10 +99,4 @@ def measure_exchange(step_s: float) -> float:
 
 def _median_s(step: Callable[[tf.Tensor], object], values: tf.Tensor) -> float:
     step(values)  # traced
-    return statistics.median(_time_s(step, values) for _ in range(_ROUNDS))
-
-
-def _time_s(step: Callable[[tf.Tensor], object], values: tf.Tensor) -> float:
-    start_s = time.perf_counter()
-    step(values)
-    return time.perf_counter() - start_s
+    return statistics.median(timeit.repeat(partial(step, values), number=1, repeat=_ROUNDS))

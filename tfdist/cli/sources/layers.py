@@ -18,10 +18,10 @@ def measure_layers(model: keras.Model) -> Profile:
     few_s, many_s = (time_passes(*model_ends(model), samples) for samples in (_FEW, _MANY))
     sample_s = max(0.0, (many_s - few_s) / (_MANY - _FEW))
     layer_bytes = [4.0 * call.num_weights for call in layer_calls(model)]
-    return Profile(layer_times(model), layer_bytes, row_bytes(model), max(0.0, few_s - _FEW * sample_s), sample_s)
+    return Profile(layer_times(model), layer_bytes, activation_bytes(model), max(0.0, few_s - _FEW * sample_s), sample_s)
 
 
-def row_bytes(model: keras.Model) -> list[float]:
+def activation_bytes(model: keras.Model) -> list[float]:
     """The activation bytes per sample at the cut after each layer: all tensors created before it and used after it."""
     calls, (inputs, outputs) = layer_calls(model), model_ends(model)
     created = [(-1, tensor) for tensor in inputs] + [(index, tensor) for index, call in enumerate(calls) for tensor in call.outputs]

@@ -39,7 +39,7 @@ def why_not_pure(graph: tf.Graph) -> str:
     """Why a function, or one that it calls, cannot be applied to only some elements, or in another process; "" if it can."""
     for op in graph.get_operations():
         if (op.op_def.is_stateful and op.type not in ONLY_READ) or op.type in SEEDLESS:
-            return f"{next(reason for words, reason in REASONS.items() if re.search(words, op.type))} ({op.type})"
+            return f"{next(reason for pattern, reason in REASONS.items() if re.search(pattern, op.type))} ({op.type})"
         for called in called_graphs(op):
             why = why_not_pure(called) if called else f"calls a function that cannot be seen ({op.type})"
             if why:
@@ -65,14 +65,14 @@ def why_not_per_sample(graph: tf.Graph) -> str:
     if any(tensor.dtype == tf.variant for tensor in given):
         return "takes ragged or sparse tensors, or datasets"
     if any(tensor.shape.rank and tensor.shape[0] is not None for tensor in given):
-        return "was traced for a fixed number of rows"
+        return "was traced for a fixed batch size"
     kinds: list[Found] = [Kind.CONSTANT if tensor.shape.rank == 0 else Kind.SAMPLES for tensor in given]
     why = why_not_pure(graph)
     if why:
         return why
     for found in _results(graph, kinds + [Kind.CONSTANT] * len(captures)):
         if found is not Kind.SAMPLES:
-            return found if isinstance(found, str) else "returns a value that has no row for each row it is given"
+            return found if isinstance(found, str) else "returns a value without a batch axis"
     return ""
 
 

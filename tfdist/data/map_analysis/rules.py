@@ -80,7 +80,7 @@ def along_last_axis(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
 
 
 def along_axes(axes_at: int, data_at: int) -> Rule:
-    """The rule for ops that work along the axes that an input names."""
+    """The rule for ops that work along the axes that input `axes_at` names, on the samples of input `data_at`."""
 
     def rule(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
         others = {kind for index, kind in enumerate(kinds) if index != data_at}
@@ -101,8 +101,7 @@ def gather(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
         return None
     axis, batch_dims = tf.get_static_value(op.inputs[2]), op.get_attr("batch_dims")
     if kinds[0] is SHAPE:
-        indices = tf.get_static_value(op.inputs[1])
-        return None if indices is None else _part_of_shape(op.inputs[0], indices)
+        return _part_of_shape(op.inputs[0], tf.get_static_value(op.inputs[1]))
     if kinds[:2] == [CONSTANT, SAMPLES]:
         return SAMPLES if axis == 0 and batch_dims == 0 else None
     per_sample = kinds[:2] == [SAMPLES, SAMPLES] and batch_dims > 0
@@ -174,24 +173,25 @@ def strided_slice(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
     if set(kinds[1:]) != {CONSTANT}:
         return None
     if kinds[0] is SHAPE:
-        return _slice_of_shape(op)
+        return _part_of_shape(op.inputs[0], static_slice(op))
     return SAMPLES if kinds[0] is SAMPLES and _keeps_batch_axis(op) else None
 
 
-def _slice_of_shape(op: tf.Operation) -> Kind | None:
+def static_slice(op: tf.Operation) -> int | slice | None:
+    """Which elements of a vector a `StridedSlice` takes; None if that is not known."""
     begin, end, stride = map(tf.get_static_value, op.inputs[1:])
     is_plain = not op.get_attr("ellipsis_mask") and not op.get_attr("new_axis_mask")
     if begin is None or end is None or stride is None or begin.size != 1 or not is_plain:
         return None
     if op.get_attr("shrink_axis_mask"):
-        return _part_of_shape(op.inputs[0], begin[0])
+        return int(begin[0])
     first, last = None if op.get_attr("begin_mask") else begin[0], None if op.get_attr("end_mask") else end[0]
-    return _part_of_shape(op.inputs[0], slice(first, last, stride[0]))
+    return slice(first, last, stride[0])
 
 
-def _part_of_shape(shape: tf.Tensor, part: int | slice | np.ndarray) -> Kind | None:
+def _part_of_shape(shape: tf.Tensor, part: int | slice | np.ndarray | None) -> Kind | None:
     """The kind of some elements of a shape, whose first is the batch size."""
-    if shape.shape[0] is None:
+    if part is None or shape.shape[0] is None:
         return None
     indices = np.arange(shape.shape[0])[part]
     if np.all(indices):
@@ -232,12 +232,6 @@ OF_BATCHES = (
     "AvgPool AvgPool3D Conv2D Conv3D DecodeCSV DecodePaddedRaw DepthToSpace DepthwiseConv2dNative MaxPool MaxPool3D"
     " ResizeArea ResizeBicubic ResizeBilinear ResizeNearestNeighbor SpaceToDepth"
 )
-# These work along axes that an input names: the index of that input, and of the one with the samples.
-ALONG_AXES = {
-    "Any ArgMax ArgMin Cumprod Cumsum EuclideanNorm Max Mean Min Prod ReverseV2 Sum": (1, 0),
-    "Roll SplitV": (2, 0),
-    "Split": (0, 1),
-}
 
 
 def _is_fixed_and_dense(op: tf.Operation) -> bool:
@@ -263,7 +257,10 @@ CONDITIONS: dict[str, Callable[[tf.Operation], object]] = {
     "Unpack": lambda op: skip_batch_axis(op.get_attr("axis"), op.inputs[0]),
 }
 OTHERS: dict[str, Rule] = {
+    ELEMENTWISE: elementwise,
+    ALONG_LAST_AXIS: along_last_axis,
     "All": all_true,
+    "Any ArgMax ArgMin Cumprod Cumsum EuclideanNorm Max Mean Min Prod ReverseV2 Sum": along_axes(1, 0),
     "BatchMatMulV2 BatchMatMulV3": batch_mat_mul,
     "BroadcastTo": broadcast_to,
     "ConcatV2": concat,
@@ -275,7 +272,9 @@ OTHERS: dict[str, Rule] = {
     "Pack": pack,
     "Reshape": reshape,
     "ResourceGather": lambda op, kinds: SAMPLES if kinds == [CONSTANT, SAMPLES] and op.get_attr("batch_dims") == 0 else None,
+    "Roll SplitV": along_axes(2, 0),
     "Shape ShapeN": lambda op, kinds: SHAPE if set(kinds) == {SAMPLES} else None,
+    "Split": along_axes(0, 1),
     "StridedSlice": strided_slice,
     "Tile": tile,
 }
@@ -285,14 +284,5 @@ def _where(condition: Callable[[tf.Operation], object]) -> Rule:
     return lambda op, kinds: SAMPLES if only_first(kinds) and condition(op) else None
 
 
-RULES: dict[str, Rule] = {
-    name: rule
-    for names, rule in {
-        ELEMENTWISE: elementwise,
-        ALONG_LAST_AXIS: along_last_axis,
-        **{names: along_axes(*indices) for names, indices in ALONG_AXES.items()},
-        **{names: _where(condition) for names, condition in CONDITIONS.items()},
-        **OTHERS,
-    }.items()
-    for name in names.split()
-}
+RULES = {name: rule for names, rule in OTHERS.items() for name in names.split()}
+RULES |= {name: _where(condition) for names, condition in CONDITIONS.items() for name in names.split()}

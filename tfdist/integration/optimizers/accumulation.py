@@ -14,24 +14,24 @@ from tfdist.step.runner import runner_of
 
 def accumulate(
     gradients: list[Gradient],
-    sums: list[tf.Variable],
+    accumulators: list[tf.Variable],
     next_batch: Callable[[], tuple[tf.Tensor, tf.Tensor]],
     step: Callable[[list[Gradient]], None],
 ) -> None:
-    """Accumulates gradients in each replica's copy of `sums`, or steps with their means and resets them; called in each replica.
+    """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets them; called in each replica.
 
     `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches.
     """
-    set_placement(sums, ACCUMULATED)
+    set_placement(accumulators, ACCUMULATED)
 
     def add(values: list[Gradient]) -> None:
-        for total, value in zip(sums, values, strict=True):
+        for total, value in zip(accumulators, values, strict=True):
             total.assign_add(tf.cast(tf.convert_to_tensor(value), total.dtype))
 
     def finish(values: list[Gradient], batches: tf.Tensor) -> None:
-        means = [(tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype) for s, v in zip(sums, values, strict=True)]
+        means = [(tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype) for s, v in zip(accumulators, values, strict=True)]
         step(means)
-        for total in sums:
+        for total in accumulators:
             total.assign(tf.zeros_like(total))
 
     # A tf.cond around a collective must be outside of the replicas: each would wait for the others in its own branch.
@@ -66,10 +66,10 @@ def accumulate_in_keras(
         optimizer._apply_weight_decay(variables)
         optimizer._backend_update_step(means, variables, optimizer.learning_rate)
 
-    sums = [optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value for variable in variables]
+    accumulators = [optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value for variable in variables]
     accumulate(
         gradients,
-        sums,
+        accumulators,
         lambda: ((optimizer._iterations + 1) % steps == 0, steps),
         lambda means: before(optimizer, means, variables, step),
     )

@@ -82,7 +82,7 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     @property
     def has_decoupled_decay(self) -> bool:
-        """Whether this optimizer has that extension, which then owns `weight_decay`."""
+        """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in, which then owns `weight_decay`."""
         return hasattr(self, "_do_use_weight_decay")
 
     def _set_hyper(self, name: str, value: object) -> None:

@@ -74,7 +74,7 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
         if self.gradient_accumulation_steps:
             accumulate_in_keras(self, grads, trainable_variables, _clip_reduced)
         else:
-            _clip_reduced(self, grads, trainable_variables, lambda sums: original(self, sums, trainable_variables))
+            _clip_reduced(self, grads, trainable_variables, lambda reduced: original(self, reduced, trainable_variables))
 
     patch.set(cls, "_backend_apply_gradients", apply_gradients)
     patch.set(cls, "_all_reduce_sum_gradients", all_reduce)
@@ -92,9 +92,9 @@ def _clip_reduced(
     if not clips or not reduces_later or tf.distribute.in_cross_replica_context():
         step(gradients)
         return
-    sums = all_reduce_gradients(gradients, variables)
+    reduced = all_reduce_gradients(gradients, variables)
     with given_reduced(optimizer):
-        step(sums)
+        step(reduced)
 
 
 def _check_overwriting(optimizer: keras.optimizers.Optimizer) -> None:

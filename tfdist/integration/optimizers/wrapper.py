@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
-from tfdist._compat.optimizers.slots import Slots, with_added_slots
+from tfdist._compat.optimizers.slots import Slots
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
@@ -39,7 +38,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
         self.apply_reduced(all_reduce_gradients(gradients, variables), variables)
 
     @abc.abstractmethod
-    def apply_reduced(self, sums: Gradients, variables: Variables) -> None:
+    def apply_reduced(self, reduced: Gradients, variables: Variables) -> None:
         """Takes a step with the reduced gradients; called in each replica."""
 
     def create_variables(self, variables: Variables) -> None:
@@ -93,9 +92,6 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     learning_rate = lr = _of_inner("learning_rate")
     iterations = _of_inner("iterations")
-
-    def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
-        super().load_own_variables(with_added_slots(self, store))
 
     def get_config(self) -> dict[str, object]:
         return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}

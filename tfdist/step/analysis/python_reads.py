@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 from tensorflow.python.distribute import values_util
+from tensorflow.python.eager import execute
 from tensorflow.python.framework import ops
 from tensorflow.python.ops import array_ops
 
@@ -88,4 +89,5 @@ def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]
         *((cls, name, property(recording(f.__get__)) if isinstance(f, property) else recording(f)) for name, f in reads.items()),
         (cls, "__bool__", branching),
         (array_ops, "size_internal", size_by_op),
+        (execute, "execute", execute.execute_with_callbacks),  # operations that miss the fast path must reach the `Recorder` too
     )

@@ -13,7 +13,7 @@ from tfdist.comm.graph_state import graph_state
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import calling_back, for_any_batch_size, label
+from tfdist.dataflow.operations import for_any_batch_size, label
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.analysis.python_reads import recording_batch_size_reads, recording_eager_reads
 from tfdist.step.step import Step
@@ -34,7 +34,7 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
     step.is_analyzed = True
     if tf.executing_eagerly():
         step.has_static_sizes = True
-        with calling_back(), recording_eager_reads(step):
+        with recording_eager_reads(step):
             return run(batch)
     first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
     is_static = any(isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None for each in first)
@@ -85,7 +85,7 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
 
 
 def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callable[..., object]:
-    """What each replica runs in index of the step's function."""
+    """What each replica runs in place of the step's function."""
 
     def run(*args: object, **kwargs: object) -> object:
         for each in tf.nest.flatten((args, kwargs)):

@@ -45,14 +45,14 @@ class TcpControlPlane(ControlPlane):
         total, self._awaited = array, {}
         for number, turn in enumerate(self._turns):
             received, requests = np.empty_like(array), []
-            if turn.of is not None:
-                requests.append(self._transport.receive(received, turn.of))
-                if number == 0 and doubling(turn.of, self.size)[0].to == self.rank:
-                    self._awaited = {turn.of: requests[0]}  # a partner of a later round may itself be waiting, not late
-            if turn.to is not None:
-                requests.append(self._transport.send(total, turn.to))
+            if turn.source is not None:
+                requests.append(self._transport.receive(received, turn.source))
+                if number == 0 and doubling(turn.source, self.size)[0].destination == self.rank:
+                    self._awaited = {turn.source: requests[0]}  # a partner of a later round may itself be waiting, not late
+            if turn.destination is not None:
+                requests.append(self._transport.send(total, turn.destination))
             self._transport.wait_all(requests)
-            if turn.of is not None:
+            if turn.source is not None:
                 with np.errstate(all="ignore"):  # infinities and NaNs must propagate without a warning
                     total = total + received if turn.adds else received
         return total

@@ -148,7 +148,7 @@ class ElasticMesh(Mesh):
             if self._is_evicted:
                 raise EvictedError(f"The other ranks continue without rank {self.rank}, which was unreachable or too slow.")
             leader = min([self.rank, *self._watched])
-            report = {"news": state, "epoch": self.epoch, "channel": self._next_channel, "ended": sorted(self._ended)}
+            report = {"state": state, "epoch": self.epoch, "channel": self._next_channel, "ended": sorted(self._ended)}
             report["joining"] = dict(self.join_requests.ready) if admits else None
             membership = self._lead(report) if leader == self.rank else self._follow(leader, report)
         self.join_requests.admit(membership["joining"], membership)
@@ -175,7 +175,7 @@ class ElasticMesh(Mesh):
         candidates = [each["joining"] for each in found.values()]
         joining = {} if None in candidates else {rank: address for each in candidates for rank, address in each.items()}
         membership: Message = {name: 1 + max(each[name] for each in found.values()) for name in ("epoch", "channel")}
-        membership |= {"list": {str(rank): each["news"] for rank, each in found.items()}, "joining": joining}
+        membership |= {"list": {str(rank): each["state"] for rank, each in found.items()}, "joining": joining}
         membership["addresses"] = {**{str(rank): self._addresses[rank] for rank in found}, **joining}
         self._send(found, membership)
         return membership
