@@ -1,4 +1,4 @@
-"""What five methods of the literature bring, and what is lost without them: to read a letter, and to guess the next one.
+"""Ablations of five published methods, on character recognition and on next-character prediction.
 
     python examples/ablations.py                            two tasks, five seeds: about 50 minutes on two cores
     python examples/ablations.py --tasks text --methods LARS --seeds 1
@@ -29,7 +29,7 @@ EPOCHS, BATCH, LARGE, LAYERS = 6, 256, 4096, 8
 
 
 class Task(NamedTuple):
-    """What a model learns."""
+    """A dataset and its learning rate."""
 
     train: tuple[np.ndarray, np.ndarray]
     test: tuple[np.ndarray, np.ndarray]
@@ -46,11 +46,11 @@ def main() -> None:
     for name in options.tasks:
         task = TASKS[name]()
         for method in options.methods:
-            accuracies = {way: [] for way in METHODS[method]}
-            for seed, way in itertools.product(range(options.seeds), accuracies):
+            accuracies = {variant: [] for variant in METHODS[method]}
+            for seed, variant in itertools.product(range(options.seeds), accuracies):
                 keras.utils.set_random_seed(seed)
-                accuracies[way].append(100 * METHODS[method][way](task).evaluate(*task.test, batch_size=1000, verbose=0)[1])
-                print(f"{name:7} {method:10} seed {seed}  {way:32} {accuracies[way][-1]:.2f} %", flush=True)
+                accuracies[variant].append(100 * METHODS[method][variant](task).evaluate(*task.test, batch_size=1000, verbose=0)[1])
+                print(f"{name:7} {method:10} seed {seed}  {variant:32} {accuracies[variant][-1]:.2f} %", flush=True)
             found.setdefault(name, {})[method] = accuracies
             path.write_text(json.dumps(found, indent=1) + "\n")
     report(found, options.out)
@@ -79,7 +79,7 @@ def network(task: Task, hidden: int, width: int) -> Any:
 
 
 def annealed(task: Task, optimizer: Any, batch: int, *extra: Any, model: Any = None) -> Any:
-    """A model that was trained while the rate falls along a cosine."""
+    """Trains a model with cosine annealing."""
     model = model or network(task, hidden=2, width=256)
     model.compile(optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
     model.fit(*task.train, batch_size=batch, epochs=EPOCHS, verbose=0, callbacks=[callbacks.CosineAnnealing(EPOCHS), *extra])
@@ -87,7 +87,7 @@ def annealed(task: Task, optimizer: Any, batch: int, *extra: Any, model: Any = N
 
 
 def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
-    """One whose rate stays, and whose batch is multiplied at some epochs."""
+    """Trains with a constant learning rate, and multiplies the batch size at some epochs."""
     model = network(task, hidden=2, width=256)
     model.compile(momentum(0.02), "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
     data = tfdist.data.rampable(tf.data.Dataset.from_tensor_slices(task.train).shuffle(len(task.train[0])), batch).prefetch(2)
@@ -96,14 +96,14 @@ def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
 
 
 def staged(task: Task, schedule: str) -> Any:
-    """A deeper one, cut into as many stages as there are devices."""
+    """Trains a deeper model as a pipeline, with one stage per device."""
     stages = len(tf.config.list_logical_devices("CPU"))
     model = PipelineModel(network(task, LAYERS - 1, width=128), None, schedule, 1, balance=[LAYERS // stages] * stages)
     return annealed(task, momentum(0.01), BATCH // 2, model=model)
 
 
-class Forget(keras.callbacks.Callback):
-    """Throws away what DGC has not sent."""
+class DropResiduals(keras.callbacks.Callback):
+    """Discards DGC's residuals after each step."""
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         for slot in self.model.optimizer.slots("residual"):
@@ -125,7 +125,7 @@ METHODS = {
     },
     "DGC": {
         "DGC": lambda task: annealed(task, dgc(), BATCH),
-        "what is not sent is forgotten": lambda task: annealed(task, dgc(), BATCH, Forget()),
+        "what is not sent is forgotten": lambda task: annealed(task, dgc(), BATCH, DropResiduals()),
         "without momentum correction": lambda task: annealed(task, dgc(momentum_correction=False), BATCH),
         "momentum SGD, all is sent": lambda task: annealed(task, momentum(0.03), BATCH),
     },
@@ -139,23 +139,24 @@ METHODS = {
         "synchronous": lambda task: staged(task, "gpipe"),
     },
 }
-"""Each method, and then what is left of it without a part."""
+"""Each method, followed by its ablations."""
 TASKS = {"images": lambda: Task(*load_images(), large_rate=0.8), "text": lambda: Task(*load_text(), large_rate=4.0)}
 
 
 def report(found: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Path) -> None:
-    methods = [method for method in METHODS if any(method in those for those in found.values())]
+    methods = [method for method in METHODS if any(method in by_method for by_method in found.values())]
     size = 7 * len(found), 1.3 * len(methods)
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(len(methods), len(found), squeeze=False)
-    for column, (task, those) in enumerate(found.items()):
+    for column, (task, by_method) in enumerate(found.items()):
         for method, panel in zip(methods, panels[:, column], strict=True):
-            ways = those.get(method, {})
+            variants = by_method.get(method, {})
             print(f"{task}: {method}")
-            for way, accuracies in ways.items():
+            for variant, accuracies in variants.items():
                 mean, spread = statistics.mean(accuracies), statistics.pstdev(accuracies)
-                print(f"  {way:34} {mean:6.2f} % +- {spread:.2f}   {mean - statistics.mean(next(iter(ways.values()))):+.2f} points")
-            panel.boxplot(list(ways.values())[::-1], orientation="horizontal", tick_labels=list(ways)[::-1])
+                points = mean - statistics.mean(next(iter(variants.values())))
+                print(f"  {variant:34} {mean:6.2f} % +- {spread:.2f}   {points:+.2f} points")
+            panel.boxplot(list(variants.values())[::-1], orientation="horizontal", tick_labels=list(variants)[::-1])
             panel.set_title(f"{task}: {method}", fontsize=10)
         panels[-1, column].set_xlabel("test accuracy, %")
     figure.savefig(out / "ablations.png", dpi=120)

@@ -1,4 +1,4 @@
-"""Two tasks for the ablations, made here: to read a letter, and to guess the one that comes next."""
+"""Two generated datasets for the ablations: character recognition and next-character prediction."""
 
 import pathlib
 import string
@@ -13,40 +13,40 @@ OTHERS = ("Display", "cmsy10")
 """Fonts that have no letters."""
 ALPHABET, WINDOW, BLOCK = string.ascii_lowercase + " .", 16, 1000
 
-Rows = tuple[np.ndarray, np.ndarray]
+Split = tuple[np.ndarray, np.ndarray]
 
 
-def load_text(rows: int = 50_000) -> tuple[Rows, Rows]:
-    """So many places in Python's documentation to train on, and 10,000 in other parts of it: 16 letters, and the next one.
+def load_text(samples: int = 50_000) -> tuple[Split, Split]:
+    """Training samples from Python's documentation, and 10,000 test samples from other parts: 16 characters and the next.
 
-    A letter is 29 numbers, of which one is 1: small ones, the space, the full stop, and anything else.
+    Characters are one-hot over 29 classes: lowercase letters, the space, the full stop, and anything else.
     """
     from pydoc_data.topics import topics
 
     text = " ".join(" ".join(topics[name] for name in sorted(topics)).lower().split())
     letters = np.array([ALPHABET.find(letter) % (len(ALPHABET) + 1) for letter in text], "int32")
-    places = np.random.default_rng(0).permutation(len(letters) - WINDOW)
-    is_test = places // BLOCK % 5 == 0
-    places = np.concatenate([places[~is_test][:rows], places[is_test][:10_000]])
-    x = np.eye(len(ALPHABET) + 1, dtype="float32")[letters[places[:, None] + np.arange(WINDOW)]].reshape(len(places), -1)
-    y = letters[places + WINDOW]
-    return (x[:rows], y[:rows]), (x[rows:], y[rows:])
+    offsets = np.random.default_rng(0).permutation(len(letters) - WINDOW)
+    is_test = offsets // BLOCK % 5 == 0
+    offsets = np.concatenate([offsets[~is_test][:samples], offsets[is_test][:10_000]])
+    x = np.eye(len(ALPHABET) + 1, dtype="float32")[letters[offsets[:, None] + np.arange(WINDOW)]].reshape(len(offsets), -1)
+    y = letters[offsets + WINDOW]
+    return (x[:samples], y[:samples]), (x[samples:], y[samples:])
 
 
-def load_images(rows: int = 50_000) -> tuple[Rows, Rows]:
-    """So many images to train on and 10,000 to test on, 576 numbers each, and their classes; the same on every rank.
+def load_images(samples: int = 50_000) -> tuple[Split, Split]:
+    """Training images and 10,000 test images of 576 pixels, with their labels; the same on every rank.
 
-    They are letters and digits, 62 classes in 21 fonts, turned, sheared, squeezed, shifted and noisy.
+    They are letters and digits, 62 classes in 21 fonts, rotated, sheared, squeezed, shifted and noisy.
     """
     random = np.random.default_rng(0)
     glyphs = [[_glyph(path, each) for path in _fonts()] for each in CLASSES]
-    labels = random.integers(len(CLASSES), size=rows + 10_000)
+    labels = random.integers(len(CLASSES), size=samples + 10_000)
     images = np.stack([_distorted(glyphs[label][random.integers(len(glyphs[0]))], random) for label in labels])
     images = images.reshape(len(labels), -1).astype("float32") / 255
     images += random.normal(0, 0.1, images.shape).astype("float32")
-    images = (images - images[:rows].mean()) / images[:rows].std()
+    images = (images - images[:samples].mean()) / images[:samples].std()
     labels = labels.astype("int32")
-    return (images[:rows], labels[:rows]), (images[rows:], labels[rows:])
+    return (images[:samples], labels[:samples]), (images[samples:], labels[samples:])
 
 
 def _fonts() -> list[pathlib.Path]:

@@ -1,4 +1,4 @@
-"""What compressed gradients cost in accuracy: five ways, two models, the same batches.
+"""The accuracy cost of gradient compression: five settings, two models, the same batches.
 
     tfdist run -np 2 python examples/compression.py             five seeds: about 20 minutes on two cores
     tfdist run -np 2 python examples/compression.py --seeds 1
@@ -13,18 +13,18 @@ from sync_family import compare
 
 
 def main() -> None:
-    # Only what goes between hosts is compressed: here each process says that it is on one of its own.
+    # Only traffic between hosts is compressed, so each process poses as a separate host.
     socket.gethostname = lambda: f"host{os.getpid()}"
     from tfdist.compression import PowerSGD
 
-    ways = {
+    variants = {
         "float32": None,
         "fp16": "fp16",
         "int8": "int8",
         "PowerSGD": "powersgd",
         "PowerSGD without feedback": PowerSGD(error_feedback=False),
     }
-    compare({name: {"compression": compression} for name, compression in ways.items()}, "compression")
+    compare({name: {"compression": compression} for name, compression in variants.items()}, "compression")
 
 
 if __name__ == "__main__":

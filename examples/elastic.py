@@ -1,10 +1,10 @@
-"""Loses a process while it trains, and wins another.
+"""Elastic training: a worker is killed during `fit`, and a replacement joins.
 
     tfdist run -np 3 --min-np 1 --max-np 3 examples/elastic.py
 
-The first process kills itself in the third epoch: its machine could as well have lost its power. The others go on with the step
-that it was in. Ten seconds later the launcher starts another one, which joins them. Prints how many ranks epochs had, and how long
-the others waited. Two minutes on two cores; ends with a test accuracy of at least 0.97, as if nothing had happened.
+The first worker kills itself in the third epoch, and the others repeat the interrupted step without it. Ten seconds later the
+launcher starts a replacement, which joins them. Prints the number of ranks and the longest step of some epochs.
+Two minutes on two cores; ends with a test accuracy of at least 0.97.
 """
 
 import json
@@ -24,13 +24,13 @@ def main() -> None:
     keras.utils.set_random_seed(0)
     train, test = load_images()
     model = build_model(keras, rate=0.002)
-    model.fit(*train, batch_size=64, epochs=30, verbose=0, callbacks=[Accident(), Report()])
+    model.fit(*train, batch_size=64, epochs=30, verbose=0, callbacks=[KillFirstWorker(), Report()])
     _, accuracy = model.evaluate(*test, verbose=0)
     if strategy.is_chief:
         print(f"test accuracy: {accuracy:.4f}")
 
 
-class Accident(keras.callbacks.Callback):
+class KillFirstWorker(keras.callbacks.Callback):
     """Kills the first process in the middle of the third epoch."""
 
     def on_train_batch_end(self, batch, logs=None):
@@ -41,7 +41,7 @@ class Accident(keras.callbacks.Callback):
 
 
 class Report(keras.callbacks.Callback):
-    """Says how many ranks an epoch had, and how long its longest step took, where that is news."""
+    """Prints the number of ranks and the longest step, when the ranks change and every tenth epoch."""
 
     ranks = 0
 
@@ -55,8 +55,8 @@ class Report(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy
         if strategy.is_chief and (strategy.size != self.ranks or epoch % 10 == 9):
-            told = f"{strategy.size} ranks, longest step {self.longest_s:.2f} s, accuracy {logs['accuracy']:.3f}"
-            print(f"epoch {epoch + 1}: {told}", flush=True)
+            summary = f"{strategy.size} ranks, longest step {self.longest_s:.2f} s, accuracy {logs['accuracy']:.3f}"
+            print(f"epoch {epoch + 1}: {summary}", flush=True)
         self.ranks = strategy.size
 
 

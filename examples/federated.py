@@ -1,11 +1,10 @@
-"""Twenty clients that each know two digits, five of them a round: none of them shows its images to anybody.
+"""Federated averaging on non-IID data: twenty clients with two digits each, five of them per round.
 
     tfdist run -np 2 python examples/federated.py               five seeds: about 10 minutes on two cores
     tfdist run -np 2 python examples/federated.py --seeds 1
 
-Rounds have a momentum, since five clients know ten digits at the most. FederatedAveraging with and without a proximal term, which
-holds clients near the weights of all. Prints the test accuracy at the end, and after how many rounds it has been 90 % for the first
-time. Writes federated.png.
+Compares FedAvg with FedProx, whose proximal term keeps clients near the global weights. The server uses momentum, since a round
+may miss some digits. Prints the final test accuracy, and the number of rounds to 90 %. Writes federated.png.
 """
 
 import argparse
@@ -34,8 +33,8 @@ def main() -> None:
         for seed in range(options.seeds):
             keras.utils.set_random_seed(seed)
             halves = np.random.default_rng(seed).permutation(2 * CLIENTS).reshape(CLIENTS, 2)
-            rows = [np.concatenate([parts[part] for part in of_client]) for of_client in halves]
-            clients = [tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20) for own in rows]
+            indices = [np.concatenate([parts[part] for part in of_client]) for of_client in halves]
+            clients = [tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20) for own in indices]
             momentum = keras.optimizers.SGD(0.3, momentum=0.9)
             sync = tfdist.sync.FederatedAveraging(
                 local_epochs=2, fraction=0.25, proximal=proximal, outer_optimizer=momentum, clients=clients, seed=seed

@@ -1,11 +1,11 @@
-"""Which optimizer for which batch? Steps and seconds until five of them know their training data.
+"""Compares five optimizers across batch sizes, by the steps and seconds to a target training accuracy.
 
     python examples/large_batch.py                       the table of the documentation: about 35 minutes on two cores
     python examples/large_batch.py --seeds 1 --batches 512 --tasks images
 
-The images are 4,000 of MNIST, which eight hidden layers learn until they tell 97.5 % of them right. The text is Python's own
-documentation, of which a small network tells the kind of the next letter until 72 % are right. For each batch, each optimizer may
-try four learning rates, and takes the best of them for all seeds. Prints means, and writes large_batch.png.
+A network with eight hidden layers trains on 4,000 MNIST images to 97.5 %. A small one predicts the class of the next character
+of Python's documentation, to 72 %. For each batch size, each optimizer tries four learning rates, and uses the best of them
+for all seeds. Prints means, and writes large_batch.png.
 """
 
 import argparse
@@ -25,11 +25,11 @@ from sync_family import load_text, text_model
 from tfdist.optimizers import KFAC, LARS
 
 STEPS = 1000
-"""The most that a run may take."""
+"""The step limit of a run."""
 
 
 class Task(NamedTuple):
-    """What is learned, by what, until which accuracy."""
+    """A dataset, a model and the target accuracy."""
 
     data: Any
     build: Any
@@ -46,21 +46,21 @@ OPTIMIZERS = {
 
 
 class Until(keras.callbacks.Callback):
-    """Ends `fit` when so much of some rows is told right, and notes after how many steps and seconds: inf if that never was."""
+    """Stops `fit` at a target accuracy, and records the steps and seconds to it; inf if it is not reached."""
 
-    def __init__(self, rows: Any, accuracy: float, every_steps: int, most_steps: float) -> None:
+    def __init__(self, data: Any, accuracy: float, every_steps: int, max_steps: float) -> None:
         super().__init__()
-        self._rows, self._accuracy, self._every_steps, self._most_steps = rows, accuracy, every_steps, most_steps
+        self._data, self._accuracy, self._every_steps, self._max_steps = data, accuracy, every_steps, max_steps
         self._steps, self._begun_s = 0, time.perf_counter()
         self.steps = self.seconds = math.inf
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         self._steps += 1
-        self.model.stop_training = self._steps >= self._most_steps
+        self.model.stop_training = self._steps >= self._max_steps
         if self._steps % self._every_steps:
             return
         asked_s = time.perf_counter()
-        x, y = self._rows
+        x, y = self._data
         if (np.argmax(self.model.predict_on_batch(x), -1) == y).mean() >= self._accuracy:
             self.steps, self.seconds = self._steps, asked_s - self._begun_s
             self.model.stop_training = True
@@ -68,7 +68,7 @@ class Until(keras.callbacks.Callback):
 
 
 class Trainer:
-    """Trains one model again and again from new weights, without tracing it anew."""
+    """Trains one model repeatedly from new weights, without retracing."""
 
     def __init__(self, task: Task, optimizer: Any, batch: int) -> None:
         self._task, self._batch = task, batch
@@ -80,21 +80,21 @@ class Trainer:
         self._zeros = [np.zeros_like(variable.numpy()) for variable in self._model.optimizer.variables]
 
     def search(self, rates: Sequence[float]) -> float:
-        """The rate that gets there first; the others are left when they can be no faster."""
-        best, most_steps = rates[0], float(STEPS)
+        """The learning rate that reaches the target first; a run is stopped once it cannot win."""
+        best, max_steps = rates[0], float(STEPS)
         for rate in rates:
-            steps = self.run(rate, 100, most_steps).steps
-            best, most_steps = (rate, steps) if steps < most_steps else (best, most_steps)
+            steps = self.run(rate, 100, max_steps).steps
+            best, max_steps = (rate, steps) if steps < max_steps else (best, max_steps)
         return best
 
-    def run(self, rate: float, seed: int, most_steps: float = STEPS) -> Until:
+    def run(self, rate: float, seed: int, max_steps: float = STEPS) -> Until:
         keras.utils.set_random_seed(seed)
         self._model.set_weights(self._task.build(keras).get_weights())
         for variable, zero in zip(self._model.optimizer.variables, self._zeros, strict=True):
             variable.assign(zero)
         self._model.optimizer.learning_rate = rate
         x, y = self._task.data
-        until = Until((x[:4000], y[:4000]), self._task.accuracy, max(1, 2048 // self._batch), most_steps)
+        until = Until((x[:4000], y[:4000]), self._task.accuracy, max(1, 2048 // self._batch), max_steps)
         self._model.fit(x, y, batch_size=self._batch, epochs=STEPS, verbose=0, callbacks=[until])
         return until
 

@@ -1,11 +1,11 @@
-"""What it costs in accuracy to exchange less often: five ways, two models, the same rows.
+"""The accuracy cost of synchronizing less often: several sync policies, two models, the same batches.
 
     tfdist run -np 4 python examples/sync_family.py             five seeds: about 40 minutes on two cores
     tfdist run -np 4 python examples/sync_family.py --seeds 1
 
-One model reads 4,000 MNIST images. The other one guesses what follows ten letters of Python's own documentation: a vowel, a
-consonant, a space or something else. Each way to exchange gets the same batches. Prints mean and spread of the test accuracy, and
-what each way loses against an exchange in every step. Writes sync_family.png.
+One model classifies 4,000 MNIST images. The other one predicts what follows ten letters of Python's own documentation: a vowel, a
+consonant, a space or something else. Each policy gets the same batches. Prints mean and spread of the test accuracy, and
+the difference to synchronous training. Writes sync_family.png.
 """
 
 import argparse
@@ -25,7 +25,7 @@ KINDS = ("aeiouy", "bcdfghjklmnpqrstvwxz", " \n")
 def main() -> None:
     from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
-    ways = {
+    variants = {
         "every step": None,
         "LocalSGD(8)": LocalSGD(8),
         "DiLoCo(50)": DiLoCo(50),
@@ -34,10 +34,10 @@ def main() -> None:
         "BoundedStaleness(8, 'delay')": BoundedStaleness(8, "delay"),
         "BoundedStaleness(8, 'rate')": BoundedStaleness(8, "rate"),
     }
-    compare({name: {"sync": sync} for name, sync in ways.items()}, "sync_family")
+    compare({name: {"sync": sync} for name, sync in variants.items()}, "sync_family")
 
 
-def compare(ways: dict[str, dict[str, Any]], name: str) -> None:
+def compare(variants: dict[str, dict[str, Any]], name: str) -> None:
     """Trains both models with each of some settings of the strategy, and writes NAME.png."""
     import keras
 
@@ -52,7 +52,7 @@ def compare(ways: dict[str, dict[str, Any]], name: str) -> None:
     for task in options.tasks:
         (train, test), build, epochs, first_rate = tasks[task]
         steps = epochs * len(train[0]) // BATCH
-        for way, settings in ways.items():
+        for variant, settings in variants.items():
             strategy = tfdist.HierarchicalStrategy(**settings)
             for seed in range(options.seeds):
                 keras.utils.set_random_seed(seed)
@@ -62,11 +62,11 @@ def compare(ways: dict[str, dict[str, Any]], name: str) -> None:
                     model.compile(keras.optimizers.SGD(rate, momentum=0.9), "sparse_categorical_crossentropy", metrics=["accuracy"])
                 model.fit(*train, batch_size=BATCH, epochs=epochs, verbose=0)
                 accuracy = 100 * model.evaluate(*test, batch_size=1000, verbose=0)[1]
-                found.setdefault((task, way), []).append(accuracy)
+                found.setdefault((task, variant), []).append(accuracy)
             if strategy.is_chief:
-                print(f"{task:7} {way:30} {[round(value, 2) for value in found[task, way]]}", flush=True)
+                print(f"{task:7} {variant:30} {[round(value, 2) for value in found[task, variant]]}", flush=True)
     if strategy.is_chief:
-        report(found, list(ways), options, name)
+        report(found, list(variants), options, name)
 
 
 def read_options() -> argparse.Namespace:
@@ -98,31 +98,31 @@ def text_model(keras):
 
 
 def load_text() -> tuple[tuple[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]:
-    """16,000 places to train on and 8,000 to test on: so many letters, and the kind of the one that comes next."""
+    """16,000 training and 8,000 test samples: ten characters, and the class of the next one."""
     from pydoc_data.topics import topics
 
     text = "\n".join(topics[name] for name in sorted(topics)).encode("ascii", "replace")
     letters = np.frombuffer(text, np.uint8)
     kinds = np.array([next((kind for kind, those in enumerate(KINDS) if chr(c).lower() in those), len(KINDS)) for c in range(128)])
-    places = np.random.default_rng(0).choice(len(letters) - LETTERS, 24_000, replace=False)
-    windows = letters[places[:, None] + np.arange(LETTERS + 1)].astype("int32")
+    offsets = np.random.default_rng(0).choice(len(letters) - LETTERS, 24_000, replace=False)
+    windows = letters[offsets[:, None] + np.arange(LETTERS + 1)].astype("int32")
     x, y = windows[:, :-1], kinds[windows[:, -1]]
     return (x[:16_000], y[:16_000]), (x[16_000:], y[16_000:])
 
 
-def report(found: dict[tuple[str, str], list[float]], ways: list[str], options: argparse.Namespace, name: str) -> None:
+def report(found: dict[tuple[str, str], list[float]], variants: list[str], options: argparse.Namespace, name: str) -> None:
     figure = Figure(figsize=(10, 3.5), layout="constrained")
     panels = figure.subplots(1, len(options.tasks), sharey=True, squeeze=False)
     for task, panel in zip(options.tasks, panels[0], strict=True):
-        base = statistics.mean(found[task, ways[0]])
+        base = statistics.mean(found[task, variants[0]])
         print(f"{task}: test accuracy over {options.seeds} seeds")
-        for place, way in enumerate(ways):
-            mean, spread = statistics.mean(found[task, way]), statistics.pstdev(found[task, way])
-            print(f"  {way:30} {mean:6.2f} % +- {spread:.2f}   {mean - base:+.2f} points")
-            panel.errorbar([mean - base], [place], xerr=[spread], marker="o", capsize=3, color="C0")
+        for position, variant in enumerate(variants):
+            mean, spread = statistics.mean(found[task, variant]), statistics.pstdev(found[task, variant])
+            print(f"  {variant:30} {mean:6.2f} % +- {spread:.2f}   {mean - base:+.2f} points")
+            panel.errorbar([mean - base], [position], xerr=[spread], marker="o", capsize=3, color="C0")
         panel.axvline(-0.3, color="black", linestyle="--")
-        panel.set(xlabel=f"points of test accuracy against {ways[0]}", title=task)
-        panel.set_yticks(range(len(ways)), ways)
+        panel.set(xlabel=f"points of test accuracy against {variants[0]}", title=task)
+        panel.set_yticks(range(len(variants)), variants)
     panels[0, 0].invert_yaxis()
     figure.savefig(options.out / f"{name}.png", dpi=120)
 

@@ -1,4 +1,4 @@
-"""Lets containers of an image train as hosts, by the commands of docker/compose.yaml and docker/mpijob.yaml.
+"""Trains on containers of an image as hosts, with the commands of docker/compose.yaml and docker/mpijob.yaml.
 
     python tools/image_hosts.py localhost/tfdist
 
@@ -46,17 +46,17 @@ def main() -> None:
 
 
 def train_by_compose(lab: Lab, image: str) -> None:
-    """Two services; afterwards the same two by Horovod, and the doctor."""
+    """Trains on two services, runs `tfdist check` on them, and trains again with Horovod."""
     services = _load("compose.yaml")["services"]
     with containers(lab, image, ["a", "b"]) as (a, b), b.serving(services["b"]["command"], a):
         check(a.run(services["a"]["command"]), "2 hosts x 1 process x 2 devices", "compose")
         print(a.run(["tfdist", "check", "-H", "a,b"]))
-        words = ["tfdist", "run", "--launcher", "horovodrun", "-H", "a,b", "examples/mnist.py", "--epochs", "1"]
-        check(a.run(words), "2 hosts x 1 process x 1 device", "horovodrun", accuracy=0.5)
+        argv = ["tfdist", "run", "--launcher", "horovodrun", "-H", "a,b", "examples/mnist.py", "--epochs", "1"]
+        check(a.run(argv), "2 hosts x 1 process x 1 device", "horovodrun", accuracy=0.5)
 
 
 def train_by_mpijob(lab: Lab, image: str) -> None:
-    """A launcher that is none of the two workers."""
+    """Trains on two workers from a separate launcher, then elastically with the loss of one."""
     job = _load("mpijob.yaml")
     name, replicas = job["metadata"]["name"], job["spec"]["mpiReplicaSpecs"]
     start, serve = (replicas[kind]["template"]["spec"]["containers"][0]["command"] for kind in ("Launcher", "Worker"))
@@ -94,19 +94,19 @@ class Container:
         lab: The test hosts.
         image: What it is made of.
         names: The names of all hosts, in order.
-        place: Which one it is.
+        index: Its index in `names`.
     """
 
-    def __init__(self, lab: Lab, image: str, names: Sequence[str], place: int) -> None:
-        self._lab, self.name, self._place = lab, names[place], place
+    def __init__(self, lab: Lab, image: str, names: Sequence[str], index: int) -> None:
+        self._lab, self.name, self._index = lab, names[index], index
         addresses = [f"--add-host={name}:{lab.address(host)}" for name, host in zip(names, lab.hosts, strict=False)]
         self.id = _output("buildah", "from", *addresses, image)
         _output("buildah", "config", "--hostname", self.name.partition(".")[0], self.id)
 
-    def run(self, words: Sequence[str], watch: Callable[[str], object] = len, timeout_s: float = 400) -> str:
-        """Runs a command there; returns all that it writes, of which `watch` is told each line at once."""
+    def run(self, argv: Sequence[str], watch: Callable[[str], object] = len, timeout_s: float = 400) -> str:
+        """Runs a command in the container and returns its output; `watch` is called with each line as it arrives."""
         lines = []
-        with subprocess.Popen(self._command(words), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        with subprocess.Popen(self._command(argv), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
             timer = threading.Timer(timeout_s, process.kill)
             timer.start()
             for line in process.stdout:
@@ -115,13 +115,13 @@ class Container:
             timer.cancel()
         output = "".join(lines)
         if process.returncode:
-            raise RuntimeError(f"{' '.join(words)} ended with code {process.returncode}:\n{output}")
+            raise RuntimeError(f"{' '.join(argv)} ended with code {process.returncode}:\n{output}")
         return output
 
     @contextlib.contextmanager
-    def serving(self, words: Sequence[str], client: "Container") -> Iterator[None]:
-        """Runs an sshd meanwhile, which a client must reach first."""
-        with subprocess.Popen(self._command(words), stderr=subprocess.DEVNULL):
+    def serving(self, argv: Sequence[str], client: "Container") -> Iterator[None]:
+        """Runs sshd for the duration of the block, which starts once `client` can log in."""
+        with subprocess.Popen(self._command(argv), stderr=subprocess.DEVNULL):
             try:
                 client.run(["sh", "-c", f"until ssh {self.name} true; do sleep 0.5; done"], timeout_s=60)
                 yield
@@ -129,20 +129,20 @@ class Container:
                 self._lab.end_processes()
 
     def write(self, path: str, text: str, mode: str = "444") -> None:
-        """Puts a file there."""
+        """Writes a file into the container."""
         with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
             file.write(text)
             file.flush()
             _output("buildah", "copy", "--chmod", mode, self.id, file.name, path)
 
-    def _command(self, words: Sequence[str]) -> list[str]:
-        return self._lab.command(["buildah", "run", "--isolation", "chroot", self.id, "--", *words], self._place)
+    def _command(self, argv: Sequence[str]) -> list[str]:
+        return self._lab.command(["buildah", "run", "--isolation", "chroot", self.id, "--", *argv], self._index)
 
 
 @contextlib.contextmanager
 def containers(lab: Lab, image: str, names: Sequence[str]) -> Iterator[list[Container]]:
     """Containers that share a key, which the command of docker/compose.yaml makes."""
-    made = [Container(lab, image, names, place) for place in range(len(names))]
+    made = [Container(lab, image, names, index) for index in range(len(names))]
     try:
         shell, option, text = _load("compose.yaml")["services"]["b"]["command"]
         made[0].run([shell, option, text.partition("; exec ")[0]])
@@ -159,8 +159,8 @@ def _load(name: str) -> dict:
     return yaml.safe_load((ROOT / "docker" / name).read_text())
 
 
-def _output(*words: str) -> str:
-    return subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
+def _output(*argv: str) -> str:
+    return subprocess.run(argv, check=True, capture_output=True, text=True).stdout.strip()
 
 
 if __name__ == "__main__":

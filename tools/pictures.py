@@ -1,4 +1,4 @@
-"""Draws what comes out of the quick start, of a run that is killed and started again, and of mistakes by which a job would hang.
+"""Plots the quick start, a run that is killed and resumed, and the failures that would otherwise hang a job.
 
     make pictures                        about 3 minutes on two cores
     python tools/pictures.py resume      one of them
@@ -22,7 +22,7 @@ TFDIST = pathlib.Path(sys.executable).with_name("tfdist")
 TOLERANCE = 1e-5
 LOSS_TICKS = (0.05, 0.1, 0.2, 0.5)
 # What happens, and the line by which the job says so.
-ACCIDENTS = {
+FAULTS = {
     "alone": ("Rank 0 evaluates alone", r"RankMismatchError: Every rank must run the same steps"),
     "error": ("A callback of rank 1 fails", r"OSError: No space left on device"),
     "kill": ("Rank 1 is killed", r"Rank 1 on \S+ was killed by SIGKILL"),
@@ -32,10 +32,10 @@ ACCIDENTS = {
 
 @dataclasses.dataclass
 class Job:
-    """What a job has left: its lines with the time of each, rows of step and loss, and its weights if it came to its end."""
+    """A job's timestamped output, its loss by step, and its final weights if it finished."""
 
     lines: list[tuple[float, str]]
-    accident_s: float | None
+    fault_s: float | None
     ended_s: float
     steps: np.ndarray | None
     weights: np.ndarray | None
@@ -61,7 +61,7 @@ def quick_start(folder):
 
 def resume(folder):
     whole = run(folder, 2)
-    killed = run(folder, 2, "--resume", "--accident=kill", fails=True)
+    killed = run(folder, 2, "--resume", "--fault=kill", fails=True)
     again = run(folder, 2, "--resume")
     if again.steps[0, 0] == 1:
         sys.exit(f"The job has begun anew:\n{output(again.lines)}")
@@ -76,20 +76,20 @@ def resume(folder):
 
 def it_hangs(folder):
     figure = Figure(figsize=(6, 4.4), layout="constrained")
-    panels = figure.subplots(len(ACCIDENTS), sharex=True)
-    for panel, (accident, (title, pattern)) in zip(panels, ACCIDENTS.items(), strict=True):
-        draw_accident(panel, title, pattern, run(folder, 2, f"--accident={accident}", fails=accident != "stuck"))
+    panels = figure.subplots(len(FAULTS), sharex=True)
+    for panel, (fault, (title, pattern)) in zip(panels, FAULTS.items(), strict=True):
+        draw_fault(panel, title, pattern, run(folder, 2, f"--fault={fault}", fails=fault != "stuck"))
     panels[-1].set(xlabel="seconds since it happened")
     figure.suptitle("What a job of two processes says, and when it is over")
     return figure
 
 
-def draw_accident(panel, title, pattern, job):
-    """A bar until the job is over, a mark where it says what is wrong, and its words."""
+def draw_fault(panel, title, pattern, job):
+    """Draws a bar until the job ends, and a marker with the text of its diagnosis."""
     said = [(time_s, found.group()) for time_s, line in job.lines if (found := re.search(pattern, line))]
     if not said:
         sys.exit(f"{title}, and the job did not say so:\n{output(job.lines)}")
-    said_s, over_s = said[0][0] - job.accident_s, job.ended_s - job.accident_s
+    said_s, over_s = said[0][0] - job.fault_s, job.ended_s - job.fault_s
     panel.barh(0, over_s, color="silver")
     panel.plot(said_s, 0, "o", clip_on=False)
     panel.text(0, -0.8, said[0][1], color="tab:blue", va="top")
@@ -110,20 +110,20 @@ def one_panel(title):
 def compared(job, other, tolerance):
     distance = np.abs(job.weights - other.weights).max()
     if not distance <= tolerance:
-        sys.exit(f"Two jobs have ended with weights that are {distance:.1e} apart, where {tolerance} is allowed.")
+        sys.exit(f"Two jobs have ended with weights that differ by {distance:.1e}, where {tolerance} is allowed.")
     return f"weights end within {distance:.1e}" if distance else "the same weights, to the bit"
 
 
 def run(folder, size, *options, fails=False):
-    """Runs a job to its end, and takes what it has written out of the folder, but for its checkpoints."""
+    """Runs a job, and collects and removes its output files; checkpoints stay."""
     start = [sys.executable] if size == 1 else [TFDIST, "run", "-np", str(size)]
-    words = [*start, HERE / "pictures_job.py", *options]
-    with subprocess.Popen(words, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+    argv = [*start, HERE / "pictures_job.py", *options]
+    with subprocess.Popen(argv, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         lines = [(time.time(), line) for line in process.stdout]
     if bool(process.returncode) != fails:
         sys.exit(f"A job of {size} with {options} has ended with code {process.returncode}:\n{output(lines)}")
-    accident_s = take(folder / "accident.txt", lambda path: float(path.read_text()))
-    return Job(lines, accident_s, time.time(), take(folder / "steps.txt", np.loadtxt), take(folder / "weights.npy", np.load))
+    fault_s = take(folder / "fault.txt", lambda path: float(path.read_text()))
+    return Job(lines, fault_s, time.time(), take(folder / "steps.txt", np.loadtxt), take(folder / "weights.npy", np.load))
 
 
 def take(path, read):

@@ -1,4 +1,4 @@
-"""The quick start's training, with a seed, a log of its steps and accidents: what pictures.py starts, in a folder of its own."""
+"""The job that pictures.py runs: the quick start with a seed, a log of its steps, and fault injection."""
 
 import argparse
 import os
@@ -12,7 +12,7 @@ import numpy as np
 import tfdist
 from tfdist.callbacks import CheckpointAndResume
 
-ACCIDENT_STEP, EVERY_STEPS, STUCK_S = 95, 25, 75
+FAULT_STEP, EVERY_STEPS, STUCK_S = 95, 25, 75
 
 
 def main():
@@ -23,38 +23,38 @@ def main():
     y = (x[:, :10].sum(1) > x[:, 10:].sum(1)).astype("int32")
     model = keras.Sequential([keras.Input((20,)), keras.layers.Dense(64, activation="relu"), keras.layers.Dense(2)])
     model.compile(keras.optimizers.Adam(0.01), keras.losses.SparseCategoricalCrossentropy(from_logits=True), metrics=["accuracy"])
-    if options.accident == "alone" and strategy.is_chief:
+    if options.fault == "alone" and strategy.is_chief:
         note_the_time()
         model.evaluate(x, y, verbose=0)
-    keep = [CheckpointAndResume("kept", every_steps=EVERY_STEPS)] if options.resume else []
-    model.fit(x, y, batch_size=64, epochs=3, validation_split=0.1, verbose=0, callbacks=[*keep, Steps(options.accident)])
+    checkpoints = [CheckpointAndResume("checkpoints", every_steps=EVERY_STEPS)] if options.resume else []
+    model.fit(x, y, batch_size=64, epochs=3, validation_split=0.1, verbose=0, callbacks=[*checkpoints, Steps(options.fault)])
     if strategy.is_chief:
         np.save("weights.npy", np.concatenate([weight.ravel() for weight in model.get_weights()]))
 
 
 def read_options():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--accident", choices=["alone", "error", "kill", "stuck"])
+    parser.add_argument("--fault", choices=["alone", "error", "kill", "stuck"])
     parser.add_argument("--resume", action="store_true")
     return parser.parse_args()
 
 
 class Steps(keras.callbacks.Callback):
-    """Notes each step's number and loss on rank 0, and lets the accident happen to rank 1."""
+    """Logs each step's number and loss on rank 0, and injects the fault on rank 1."""
 
-    def __init__(self, accident):
+    def __init__(self, fault):
         super().__init__()
-        self.accident = accident
+        self.fault = fault
 
     def on_train_batch_end(self, batch, logs=None):
         step, rank = int(self.model.optimizer.iterations.numpy()), self.model.distribute_strategy.rank
         if rank == 0:
             with pathlib.Path("steps.txt").open("a") as file:
                 print(step, logs["loss"], file=file)
-        if rank == 1 and step == ACCIDENT_STEP and self.accident:
-            happen(self.accident)
+        if rank == 1 and step == FAULT_STEP and self.fault:
+            inject(self.fault)
 
-    # It has nothing to keep; without these two, CheckpointAndResume would warn of it.
+    # It has no state to save; without these two, CheckpointAndResume would warn of it.
     def get_state(self):
         return {}
 
@@ -62,18 +62,18 @@ class Steps(keras.callbacks.Callback):
         pass
 
 
-def happen(accident):
+def inject(fault):
     note_the_time()
-    if accident == "error":
+    if fault == "error":
         raise OSError("No space left on device")
-    if accident == "kill":
+    if fault == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
-    if accident == "stuck":
+    if fault == "stuck":
         time.sleep(STUCK_S)
 
 
 def note_the_time():
-    pathlib.Path("accident.txt").write_text(str(time.time()))
+    pathlib.Path("fault.txt").write_text(str(time.time()))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Lets Ray Train's `TensorflowTrainer` train on two workers, and compares their weights with those of one plain process.
 
-Then it does so again, and one worker is killed: the other must say so soon, and Ray's own restart go on from the last file.
+Then it does so again, and one worker is killed: the other must report it soon, and Ray's restart resume from a checkpoint.
 
     pip install '.[tensorflow-cpu,ray]'
     python tools/ray_test.py
@@ -22,8 +22,8 @@ WORKERS = 2
 TOLERANCE = 1e-5
 TIMEOUT_S = 300
 END_S = 30
-NAMED_S = 30
-TOLD = ("Ray Train,", "after a worker", "the other worker")
+REPORT_S = 30
+RESULT_PREFIXES = ("Ray Train,", "after a worker", "the other worker")
 
 
 def main():
@@ -39,7 +39,7 @@ def main():
         done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(done.stdout + done.stderr)
-    print("\n".join(line for line in done.stdout.splitlines() if line.startswith(TOLD)))
+    print("\n".join(line for line in done.stdout.splitlines() if line.startswith(RESULT_PREFIXES)))
 
 
 def compare(folder):
@@ -53,15 +53,15 @@ def compare(folder):
         if list(weights) != [f"rank {rank} of {WORKERS}" for rank in range(WORKERS)]:
             raise RuntimeError(f"There must be {WORKERS} workers, each with a rank of its own. Received: {list(weights)}.")
         first, second = weights.values()
-        apart, off = np.abs(first - second).max(), np.abs(first - plain).max()
-        result = f"{' and '.join(weights)}: weights differ by {apart:.1e}, and by {off:.1e} from those of one process"
-        if not (apart <= TOLERANCE and off <= TOLERANCE):
+        between, off = np.abs(first - second).max(), np.abs(first - plain).max()
+        result = f"{' and '.join(weights)}: weights differ by {between:.1e}, and by {off:.1e} from those of one process"
+        if not (between <= TOLERANCE and off <= TOLERANCE):
             raise RuntimeError(f"Weights must be equal within {TOLERANCE}. Received: {result}.")
         print(f"{name}, {result}")
-    told_s, message = (folder / "train_and_die" / "told").read_text().split(" ", 1)
-    print(f"the other worker said after {float(told_s):.1f} s: {message}")
-    if float(told_s) > NAMED_S:
-        raise RuntimeError(f"That must take no more than {NAMED_S} s.")
+    reported_s, message = (folder / "train_and_die" / "error").read_text().split(" ", 1)
+    print(f"the other worker said after {float(reported_s):.1f} s: {message}")
+    if float(reported_s) > REPORT_S:
+        raise RuntimeError(f"That must take no more than {REPORT_S} s.")
 
 
 def train_by_ray(folder, worker, failures):
@@ -103,7 +103,7 @@ def train(config):
 
 
 def train_and_die(config):
-    """The same with files to go on from; the second worker is killed after an epoch, once."""
+    """Trains with checkpoints; the second worker is killed once, after an epoch."""
     import keras
 
     import tfdist
@@ -120,7 +120,7 @@ def train_and_die(config):
     try:
         weights = fit([tfdist.callbacks.CheckpointAndResume(folder / "files"), last])
     except Exception as error:
-        (folder / "told").write_text(f"{time.time() - killed.stat().st_mtime} {error}")
+        (folder / "error").write_text(f"{time.time() - killed.stat().st_mtime} {error}")
         raise
     np.save(folder / f"rank {strategy.rank} of {strategy.size}.npy", weights)
 

@@ -1,11 +1,11 @@
-"""Lets Slurm train the example on two nodes, and start a job again that has lost one of them.
+"""Trains the example on two Slurm nodes, and checks that a requeued job resumes after the loss of one.
 
     sudo apt-get install slurm-wlm
     sudo .venv/bin/python tools/slurm_test.py
 
 The nodes are test hosts on this machine, each with Slurm's daemon. `docker/slurm.sbatch` is submitted as a user does it, with two
 tasks a node, and must reach the accuracy of `make train`. Then a node is killed in the middle of a job, which Slurm starts again,
-and which must go on from its last file. Ends with code 1, and shows what a job wrote, if anything is wrong; says why and skips
+and which must resume from a checkpoint. Ends with code 1, and shows what a job wrote, if anything is wrong; says why and skips
 where there is no Slurm, or no test host can be made. About 5 minutes.
 """
 
@@ -81,13 +81,13 @@ def main() -> None:
 
 def run_in_allocation(cluster: "Cluster") -> str:
     """Has `tfdist run` find the nodes; returns what the job's strategy says."""
-    words = f"{sys.prefix}/bin/tfdist run -c 'import tfdist; print(tfdist.distribute())'"
-    log = cluster.wait(cluster.submit("--nodes=2", "--ntasks-per-node=2", "--wrap", words))
+    command = f"{sys.prefix}/bin/tfdist run -c 'import tfdist; print(tfdist.distribute())'"
+    log = cluster.wait(cluster.submit("--nodes=2", "--ntasks-per-node=2", "--wrap", command))
     return next(line for line in log.splitlines() if "2 hosts x 2 processes" in line)
 
 
 def start_again(cluster: "Cluster") -> str:
-    """Kills a node while a job trains; returns the line with which it goes on."""
+    """Kills a node while a job trains; returns the log line with which it resumes."""
     script, files = cluster.folder / "long.py", cluster.folder / "files"
     script.write_text(LONG)
     job = cluster.submit("docker/slurm.sbatch", script, files)
@@ -138,9 +138,9 @@ class Cluster:
         for pid in pids.split():
             os.kill(int(pid), signal.SIGKILL)
 
-    def submit(self, *words: object) -> str:
+    def submit(self, *argv: object) -> str:
         """Submits a job; returns its number."""
-        return self._ask("sbatch", "--parsable", f"--output={self.folder}/%j.log", *map(str, words)).strip()
+        return self._ask("sbatch", "--parsable", f"--output={self.folder}/%j.log", *map(str, argv)).strip()
 
     def wait(self, job: str) -> str:
         """Waits until a job is over; returns what it wrote."""
@@ -162,11 +162,11 @@ class Cluster:
                 sys.exit("\n".join(path.read_text()[-3000:] for path in self.folder.glob("*.log")))
             time.sleep(0.5)
 
-    def _start(self, words: list[str], node: int = 0) -> None:
-        subprocess.Popen(self._lab.command(words, node), env=self._environ, stderr=subprocess.DEVNULL)
+    def _start(self, argv: list[str], node: int = 0) -> None:
+        subprocess.Popen(self._lab.command(argv, node), env=self._environ, stderr=subprocess.DEVNULL)
 
-    def _ask(self, *words: str) -> str:
-        done = subprocess.run(self._lab.command(words), env=self._environ, capture_output=True, text=True, cwd=ROOT, check=False)
+    def _ask(self, *argv: str) -> str:
+        done = subprocess.run(self._lab.command(argv), env=self._environ, capture_output=True, text=True, cwd=ROOT, check=False)
         return done.stdout
 
 

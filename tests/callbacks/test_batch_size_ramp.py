@@ -40,14 +40,14 @@ def clone(optimizer):
     return type(optimizer).from_config(optimizer.get_config())
 
 
-def rows(count=48):
-    return tf.data.Dataset.from_tensor_slices(some_data(rows=count))
+def dataset_of(count=48):
+    return tf.data.Dataset.from_tensor_slices(some_data(count))
 
 
 def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs):
     model, seen = mlp(), Seen()
     model.compile(optimizer or sgd(), "mse")
-    x = {"x": rampable(rows(), 4)} if data is None else data
+    x = {"x": rampable(dataset_of(), 4)} if data is None else data
     history = model.fit(**x, epochs=epochs, shuffle=False, verbose=verbose, callbacks=[ramp, *others, seen], **kwargs).history
     return model, history, seen
 
@@ -70,7 +70,7 @@ def test_split_batch(arguments, expected):
 
 
 def test_steps_progress_and_logs_follow(capsys):
-    data = rampable(rows(), 4).map(lambda x, y: (x, y)).prefetch(2)
+    data = rampable(dataset_of(), 4).map(lambda x, y: (x, y)).prefetch(2)
     _, history, seen = fit(BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data}, verbose=1)
     assert history["batch_size"] == [4, 8, 16, 16, 24]
     assert seen.steps == seen.expected == [12, 6, 3, 3, 2]
@@ -83,10 +83,10 @@ def test_steps_progress_and_logs_follow(capsys):
     assert "/12" not in text.split("Epoch 2/5")[1]
 
 
-def test_all_ways_are_the_same_training():
+def test_all_modes_train_alike():
     """Also across several updates: what the data give at once, or several batches one after the other."""
     accumulating = GradientAccumulation(sgd(), 1)
-    x, y = some_data(rows=48)
+    x, y = some_data(48)
     ways = [
         fit(BatchSizeRamp({1: 2, 3: 3})),
         fit(BatchSizeRamp({1: 2, 3: 3}, max_step_batch_size=8), optimizer=GradientAccumulation(sgd(), 1)),
@@ -114,9 +114,9 @@ def test_where_a_schedule_would_have_cut_the_rate():
     _, history, seen = fit(BatchSizeRamp(decay, max_batch_size=12), optimizer=keras.optimizers.SGD(0.1))
     assert history["batch_size"] == [4, 5, 7, 10, 12]
     # rate / batch is that of the decay, at each step
-    places = [epoch + step / steps for epoch, steps in enumerate(seen.steps) for step in range(steps)]
+    positions = [epoch + step / steps for epoch, steps in enumerate(seen.steps) for step in range(steps)]
     sizes = np.repeat(history["batch_size"], seen.steps)
-    np.testing.assert_allclose(np.array(seen.rates) / sizes, 0.1 / 4 * np.array([decay.factor(e) for e in places]), rtol=1e-5)
+    np.testing.assert_allclose(np.array(seen.rates) / sizes, 0.1 / 4 * np.array([decay.factor(e) for e in positions]), rtol=1e-5)
 
 
 def test_plateau():
@@ -150,7 +150,7 @@ def test_on_ranks():
 
     def trained():
         keras.utils.set_random_seed(1)
-        data = rampable(rows(50).shuffle(50, seed=3), 4)
+        data = rampable(dataset_of(50).shuffle(50, seed=3), 4)
         model = mlp()
         model.compile(GradientAccumulation(keras.optimizers.SGD(0.02, momentum=0.9, nesterov=True), 2), "mse")
         return Trained(model, model.fit(data, epochs=5, shuffle=False, verbose=0, callbacks=callbacks()).history)
@@ -194,7 +194,7 @@ def test_batches_that_cannot_grow():
     with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):
         fit(BatchSizeRamp({1: 2}), data={"x": x, "y": y, "batch_size": 4})
     with refused(UnsupportedError, has_steps_per_epoch=True):
-        fit(BatchSizeRamp({1: 2}), data={"x": rampable(rows(), 4).repeat()}, steps_per_epoch=3)
+        fit(BatchSizeRamp({1: 2}), data={"x": rampable(dataset_of(), 4).repeat()}, steps_per_epoch=3)
     with refused(UnsupportedError, optimizer="SGD"):
         fit(BatchSizeRamp({1: 2}, mode="accumulate"), data={"x": x, "y": y})
     with refused(InvalidArgumentError, max_batch_size=None):

@@ -25,19 +25,19 @@ def wide():
     return keras.Sequential([keras.Input((200,)), dense(200, 1)])
 
 
-def row_gradients(model, x, y):
+def sample_gradients(model, x, y):
     """The gradient of each sample's squared error."""
     kernel = model.get_weights()[0]
     return 2 * (x @ kernel - y) * x
 
 
-def twin(parts, scale=1.0):
+def reference(parts, scale=1.0):
     """The noise scale of one step in which the replicas have these samples' gradients."""
     parts = [part for part in parts if len(part)]
-    replicas, rows = len(parts), sum(map(len, parts))
-    small = sum(len(part) / rows * np.sum(part.mean(0) ** 2) for part in parts)
+    replicas, samples = len(parts), sum(map(len, parts))
+    small = sum(len(part) / samples * np.sum(part.mean(0) ** 2) for part in parts)
     big = np.sum(np.concatenate(parts).mean(0) ** 2)
-    noise, signal = rows * (small - big) / (replicas - 1), (replicas * big - small) / (replicas - 1)
+    noise, signal = samples * (small - big) / (replicas - 1), (replicas * big - small) / (replicas - 1)
     return scale * max(0.0, noise) / signal if signal > 0 else np.inf
 
 
@@ -55,28 +55,28 @@ OPTIMIZERS = {
 
 
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
-def test_equal_to_a_twin_and_to_the_covariance():
+def test_matches_the_reference_and_the_covariance():
     strategy = HierarchicalStrategy()
     replicas = strategy.num_replicas_in_sync
-    x, y = some_data(rows=11)
+    x, y = some_data(11)
     equal, unequal, empty = (8, 8), (11, 11), (10, 8)  # the shards of the last batch
     for name, cases in {"SGD": (equal, empty), "clipped and scaled": (unequal, empty)}.items():
         model = compiled(strategy, OPTIMIZERS[name])
-        for rows, batch_size in cases:
+        for samples, batch_size in cases:
             fit = {"batch_size": batch_size, "shuffle": False, "verbose": 0}
-            history = model.fit(x[:rows], y[:rows], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
-            last = slice(rows - (rows % batch_size or batch_size), rows)
-            gradients = row_gradients(model, x[last], y[last])
+            history = model.fit(x[:samples], y[:samples], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
+            last = slice(samples - (samples % batch_size or batch_size), samples)
+            gradients = sample_gradients(model, x[last], y[last])
             parts = [take_shard(tf.constant(gradients), index, replicas) for index in range(replicas)]
             np.testing.assert_allclose(
-                history["noise_scale"], twin(list(map(np.asarray, parts))), rtol=1e-3, err_msg=f"{name} {rows}"
+                history["noise_scale"], reference(list(map(np.asarray, parts))), rtol=1e-3, err_msg=f"{name} {samples}"
             )
     # Several batches for one update: the mean over many updates is that of the samples themselves.
-    x, y = some_data(rows=2048)
+    x, y = some_data(2048)
     order = np.random.default_rng(0).permutation(len(x))
     accumulating = compiled(strategy, lambda: GradientAccumulation(keras.optimizers.SGD(0.0), 2))
     history = accumulating.fit(x[order], y[order], batch_size=16, shuffle=False, verbose=0, callbacks=[NoiseScaleMonitor(0.999)])
-    gradients = row_gradients(accumulating, x, y)
+    gradients = sample_gradients(accumulating, x, y)
     expected = gradients.var(0).sum() / np.sum(gradients.mean(0) ** 2)
     assert history.history["noise_scale"][0] == pytest.approx(expected, rel=0.35)
     assert accumulating.train_function is None  # the next step is traced without it
@@ -105,12 +105,12 @@ def test_it_changes_no_compressed_gradient():
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_the_batch_follows_it():
     strategy = HierarchicalStrategy()
-    rows = tf.data.Dataset.from_tensor_slices(some_data(rows=64))
+    samples = tf.data.Dataset.from_tensor_slices(some_data(64))
     model = compiled(strategy, lambda: keras.optimizers.SGD(1e-4), mlp)
     # 12 is no more than double the first, so the second epoch has the noise scale itself, or 8.
     ramp = BatchSizeRamp("noise_scale", max_batch_size=32)
     fit = {"epochs": 5, "shuffle": False, "verbose": 0}
-    history = model.fit(rampable(rows, 4), callbacks=[NoiseScaleMonitor(0.9), ramp], **fit).history
+    history = model.fit(rampable(samples, 4), callbacks=[NoiseScaleMonitor(0.9), ramp], **fit).history
     sizes, grown = [4], 1.0
     for scale in history["noise_scale"][:-1]:
         grown = min(scale / 4, grown * 2) if scale / 4 > grown else grown
@@ -118,7 +118,7 @@ def test_the_batch_follows_it():
     assert history["batch_size"] == sizes
     assert sizes[-1] > 4
     with refused(InvalidArgumentError, logs=...):
-        model.fit(rampable(rows, 4), callbacks=[BatchSizeRamp("noise_scale")], **fit)
+        model.fit(rampable(samples, 4), callbacks=[BatchSizeRamp("noise_scale")], **fit)
 
 
 def test_state_and_wrong_use():

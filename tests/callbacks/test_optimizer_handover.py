@@ -22,13 +22,13 @@ def test_the_share_at_whole_epochs_does_not_overshoot():
 
 @given(st.floats(0, 50), st.floats(0.1, 20))
 def test_the_share_rises_without_jumps_or_kinks(center, period):
-    places = np.linspace(0, center + period, 2001)
+    positions = np.linspace(0, center + period, 2001)
     handover = OptimizerHandover(center, period)
-    shares = [handover.share(e) for e in places]
+    shares = [handover.share(e) for e in positions]
     assert all(0 <= share <= 1 for share in shares)
     rises = np.array([later - earlier for earlier, later in itertools.pairwise(shares)])
     assert (rises >= 0).all()
-    assert rises.max() <= (places[1] - places[0]) / period * (1 + 1e-6)
+    assert rises.max() <= (positions[1] - positions[0]) / period * (1 + 1e-6)
 
 
 class Shares(keras.callbacks.Callback):
@@ -50,8 +50,8 @@ def fit(optimizer, callbacks, **kwargs):
 
 
 def test_the_share_of_each_step():
-    places = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
-    expected = [OptimizerHandover(2, 2).share(e) for e in places]
+    positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
+    expected = [OptimizerHandover(2, 2).share(e) for e in positions]
     wrapped = GlobalClip(RMSpropToSGD(0.1), global_clipnorm=1.0)
     shares, history = fit(wrapped, [OptimizerHandover(2, 2), LearningRateWarmup(1), OptimizerRestart(every_epochs=2)])
     np.testing.assert_allclose(shares, expected, rtol=1e-6)
@@ -99,7 +99,7 @@ def test_another_optimizer_and_wrong_numbers_are_refused():
 
 
 def test_any_two_over_an_interval():
-    places = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
+    positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     seen = []
     note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: seen.append(float(np.array(blend.second_share))))
     blend = Blend(keras.optimizers.Adam(0.01), keras.optimizers.SGD(0.1, momentum=0.9))
@@ -107,5 +107,5 @@ def test_any_two_over_an_interval():
     model.compile(GlobalClip(blend, global_clipnorm=1.0), "mse")
     fit = {"epochs": 5, "batch_size": 12, "shuffle": False, "verbose": 0}
     history = model.fit(*some_data(), callbacks=[OptimizerHandover(interval_epochs=(1, 3)), note], **fit).history
-    np.testing.assert_allclose(seen, np.clip((np.array(places) - 1) / 2, 0, 1), rtol=1e-6)
+    np.testing.assert_allclose(seen, np.clip((np.array(positions) - 1) / 2, 0, 1), rtol=1e-6)
     np.testing.assert_allclose(history["second_share"], seen[3::4], rtol=1e-6)

@@ -72,9 +72,9 @@ def test_factors(callback, expected):
 
 def closed_form(epochs, steps, base=0.4):
     """Warm-up over two epochs times a cosine over six, at each step."""
-    places = [epoch + step / steps for epoch in epochs for step in range(steps)]
-    warmup = [min(1.0, 0.1 + 0.9 * place / 2) for place in places]
-    return [base * w * (1 + math.cos(math.pi * place / 6)) / 2 for w, place in zip(warmup, places, strict=True)]
+    positions = [epoch + step / steps for epoch in epochs for step in range(steps)]
+    warmup = [min(1.0, 0.1 + 0.9 * position / 2) for position in positions]
+    return [base * w * (1 + math.cos(math.pi * position / 6)) / 2 for w, position in zip(warmup, positions, strict=True)]
 
 
 def two():

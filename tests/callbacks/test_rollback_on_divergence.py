@@ -14,7 +14,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 from tfdist.state.callback_states import collect_replicated, restore_replicated
 
-X, Y = some_data(rows=48)
+X, Y = some_data(48)
 
 
 class Poison(keras.callbacks.Callback):
@@ -31,8 +31,8 @@ class Poison(keras.callbacks.Callback):
 
 
 def batches(order=range(12)):
-    rows = np.concatenate([np.arange(4 * number, 4 * number + 4) for number in order])
-    return tf.data.Dataset.from_tensor_slices((X[rows], Y[rows])).batch(4)
+    indices = np.concatenate([np.arange(4 * number, 4 * number + 4) for number in order])
+    return tf.data.Dataset.from_tensor_slices((X[indices], Y[indices])).batch(4)
 
 
 def adam():
@@ -119,7 +119,7 @@ def test_the_rate_is_lowered_with_momentum_correction():
     )
     np.testing.assert_allclose(history["learning_rate"], np.array(plain["learning_rate"]) * 0.25, rtol=1e-6)
     assert float(np.array(lowered.optimizer.learning_rate)) == pytest.approx(0.1)
-    # Goes back, with the same rate at the same place: the batches of the same updates end at the same weights.
+    # Rolls back, with the same rate at the same position: the batches of the same updates end at the same weights.
     constant, _ = fit(RollbackOnDivergence(every_steps=2, skip_batches=False, rate_factor=0.25), Poison(5), optimizer=sgd)
     factors = [1.0] * 4 + [0.25] * 5
 

@@ -87,13 +87,13 @@ def test_one_may_scale_the_loss(tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Scaled, epochs=2))
 
 
-@pytest.mark.parametrize(("every_steps", "kept_rows"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
-def test_all_roll_back(every_steps, kept_rows):
+@pytest.mark.parametrize(("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
+def test_all_roll_back(every_steps, good_samples):
     strategy, broken = tfdist.HierarchicalStrategy(), X.copy()
     broken[8] = np.nan
     found = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
-    rows = [*range(kept_rows), *range(12, 16)]
-    np.testing.assert_allclose(found, train(strategy, x=X[rows], y=Y[rows]), atol=1e-6)
+    indices = [*range(good_samples), *range(12, 16)]
+    np.testing.assert_allclose(found, train(strategy, x=X[indices], y=Y[indices]), atol=1e-6)
 
 
 def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):

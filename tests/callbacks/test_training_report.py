@@ -62,7 +62,7 @@ def slow_batches(seconds):
     return tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True).map(make)
 
 
-def test_all_files_say_the_same(tmp_path):
+def test_all_outputs_agree(tmp_path):
     optimizer = GradientAccumulation(keras.optimizers.SGD(0.1), 2)
     report, _, history = fit(tmp_path / "run", optimizer=optimizer, callbacks=[LearningRateWarmup(2)])
     found = scalars(tmp_path / "run")

@@ -6,16 +6,16 @@ from tfdist.cli.places import COOLDOWN_S, discover, first_hosts, HostPool
 
 
 def test_the_cooldown_doubles_with_each_failure():
-    places = HostPool({"a": 2, "b": 1})
-    assert places.next([], 0) == "a"
-    assert places.next(["a", "a"], 0) == "b"
-    assert places.next(["a", "a", "b"], 0) is None
-    places.note_failure("a", 0)
-    assert places.next(["b"], COOLDOWN_S - 1) is None
-    assert places.next(["b"], COOLDOWN_S) == "a"
-    places.note_failure("a", 100)
-    assert places.next(["b"], 100 + COOLDOWN_S) is None
-    assert places.next(["b"], 100 + 2 * COOLDOWN_S) == "a"
+    pool = HostPool({"a": 2, "b": 1})
+    assert pool.next([], 0) == "a"
+    assert pool.next(["a", "a"], 0) == "b"
+    assert pool.next(["a", "a", "b"], 0) is None
+    pool.note_failure("a", 0)
+    assert pool.next(["b"], COOLDOWN_S - 1) is None
+    assert pool.next(["b"], COOLDOWN_S) == "a"
+    pool.note_failure("a", 100)
+    assert pool.next(["b"], 100 + COOLDOWN_S) is None
+    assert pool.next(["b"], 100 + 2 * COOLDOWN_S) == "a"
 
 
 def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog, monkeypatch):

@@ -34,7 +34,7 @@ HANGS_AFTER_S = 30.0
 NOTICED_AFTER_S = 4.0
 RECENT_S = 2.0
 SLOTS = (1, 1, 2)  # of the test hosts; the first has the launcher, so it is not cut off
-# Horovod ends all processes when one is lost while it starts: ranks get the time to regroup.
+# Horovod ends all processes when one is lost while it starts: ranks get the time to reconfigure.
 PAUSES_S = {"auto": 0.0, "horovod": 4.0}
 EPOCHS, STEPS, BATCH = 60, 8, 24
 
@@ -64,7 +64,7 @@ def train(folder: str) -> None:
 
     os.replace = replace_slowly
 
-    class Tell(keras.callbacks.Callback):
+    class LogSteps(keras.callbacks.Callback):
         def on_epoch_begin(self, epoch, logs=None):
             self.model.optimizer.learning_rate = float(self.model.optimizer.learning_rate) * 0.98
 
@@ -82,7 +82,7 @@ def train(folder: str) -> None:
         keras.callbacks.ModelCheckpoint(str(pathlib.Path(folder, "model.keras"))),
         keras.callbacks.CSVLogger(str(pathlib.Path(folder, "log.csv"))),
     ]
-    model.fit(x, y, batch_size=BATCH, epochs=EPOCHS, verbose=0, validation_data=(x[:50], y[:50]), callbacks=[Tell(), *files])
+    model.fit(x, y, batch_size=BATCH, epochs=EPOCHS, verbose=0, validation_data=(x[:50], y[:50]), callbacks=[LogSteps(), *files])
     np.savez(pathlib.Path(folder, f"weights{number}.npz"), *model.get_weights())
 
 

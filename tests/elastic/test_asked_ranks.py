@@ -33,7 +33,7 @@ if strategy.is_chief:
 """
 
 
-def test_ranks_come_when_the_batch_asks_for_them(tmp_path):
+def test_workers_join_when_the_batch_size_ramp_requests_them(tmp_path):
     (tmp_path / "train.py").write_text(forked(SCRIPT))
     (tmp_path / "hosts").write_text("localhost:1")
     (tmp_path / "hosts.sh").write_text("#!/bin/sh\ncat hosts\n")
@@ -48,6 +48,6 @@ def test_ranks_come_when_the_batch_asks_for_them(tmp_path):
         timeout=120,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    told = next(line for line in done.stdout.splitlines() if "epochs alone" in line).split()
-    assert told[-3:] == ["2", "batch:", "16"]
-    assert 6 < int(told[-5]) < 80
+    fields = next(line for line in done.stdout.splitlines() if "epochs alone" in line).split()
+    assert fields[-3:] == ["2", "batch:", "16"]
+    assert 6 < int(fields[-5]) < 80

@@ -17,8 +17,8 @@ import numpy as np
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.backend import create_elastic_backend
 
-rank, places = int(sys.argv[1]), sys.argv[2].split(",")
-backend = create_elastic_backend(ElasticMesh(rank, places, 20.0))
+rank, addresses = int(sys.argv[1]), sys.argv[2].split(",")
+backend = create_elastic_backend(ElasticMesh(rank, addresses, 20.0))
 print("ready", flush=True)
 size = 3
 while size == 3:
@@ -37,10 +37,10 @@ sys.stdin.read()
 def test_only_the_majority_of_a_partitioned_network_continues():
     with Lab(2) as lab:
         hosts = [0, 1, 1]
-        places = ",".join(f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts))
+        addresses = ",".join(f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts))
         ranks = [
             subprocess.Popen(
-                lab.command([sys.executable, "-c", forked(RANK), str(rank), places], host),
+                lab.command([sys.executable, "-c", forked(RANK), str(rank), addresses], host),
                 cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             )
             for rank, host in enumerate(hosts)

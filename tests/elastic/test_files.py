@@ -90,7 +90,7 @@ def test_an_evicted_rank_writes_nothing_when_it_wakes():
         for other in range(rank, 4):
             wait_for(f"{other} is at {rank}")
         if mesh.rank == rank:
-            mesh.mark_broken()  # it may have heard that they wait, before they give up
+            mesh.mark_broken()  # it may have learned that they wait, before they give up
             wait_for("done")
         else:
             mesh._evict_stragglers([rank])  # as after --drop-slow-s, which on a busy machine could hit another one

@@ -30,16 +30,16 @@ STEPS, EPOCHS = 6, 3
 class Death(keras.callbacks.Callback):
     """Kills this rank at its training position."""
 
-    def __init__(self, step, place):
+    def __init__(self, step, phase):
         super().__init__()
-        self.step, self.place, self.steps = step, place, 0
+        self.step, self.phase, self.steps = step, phase, 0
 
-    def check(self, place):
-        if place == self.place and self.steps >= self.step:
+    def check(self, phase):
+        if phase == self.phase and self.steps >= self.step:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def in_graph(self, place):
-        tf.numpy_function(lambda: self.check(place), [], [])
+    def in_graph(self, phase):
+        tf.numpy_function(lambda: self.check(phase), [], [])
 
     def on_train_batch_end(self, batch, logs=None):
         self.steps += 1
@@ -69,22 +69,22 @@ class Rates(keras.callbacks.Callback):
 
 def train(death=None):
     """What is left to compare: weights, and all that was measured."""
-    place = death.in_graph if death else lambda name: None
+    phase = death.in_graph if death else lambda name: None
 
     class Layer(keras.layers.Dense):
         def call(self, x):
-            place("forward")
+            phase("forward")
             return super().call(x)
 
     class Optimizer(keras.optimizers.Adam):
         def update_step(self, gradient, variable, learning_rate):
             super().update_step(gradient, variable, learning_rate)
-            place("update")
+            phase("update")
 
     class Metric(keras.metrics.AUC):
         def update_state(self, *args, **kwargs):
             super().update_state(*args, **kwargs)
-            place("metric")
+            phase("metric")
 
     keras.utils.set_random_seed(0)
     x, y = some_rows(STEPS * 42)
@@ -188,7 +188,7 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
-class Rows(keras.utils.PyDataset):
+class Batches(keras.utils.PyDataset):
     """Shuffles itself when an epoch ends, by NumPy's generator."""
 
     def __init__(self, x, y):
@@ -199,8 +199,8 @@ class Rows(keras.utils.PyDataset):
         return len(self.x) // 16
 
     def __getitem__(self, index):
-        rows = self.order[16 * index : 16 * index + 16]
-        return self.x[rows], self.y[rows]
+        samples = self.order[16 * index : 16 * index + 16]
+        return self.x[samples], self.y[samples]
 
     def on_epoch_end(self):
         np.random.shuffle(self.order)
@@ -211,16 +211,16 @@ def train_twice(kind, callbacks=()):
     keras.utils.set_random_seed(3)
     x, y = some_rows(64)
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=5).batch(16)
-    others, rows = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16), Rows(x, y)
+    others, samples = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16), Batches(x, y)
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)])
     model.compile(keras.optimizers.SGD(0.05), "mse")
     model.fit(data, epochs=2, shuffle=False, validation_data=others, verbose=0)
-    model.fit(rows, epochs=3, initial_epoch=1, shuffle=False, verbose=0)
+    model.fit(samples, epochs=3, initial_epoch=1, shuffle=False, verbose=0)
     order = np.random.permutation(64)
     model.fit(x[order], y[order], batch_size=16, shuffle=False, verbose=0)
-    joined, validated = (data, data) if kind == "shares a shuffle" else (rows, others)
+    joined, validated = (data, data) if kind == "shares a shuffle" else (samples, others)
     model.fit(joined, epochs=20, shuffle=False, validation_data=validated, verbose=0, callbacks=list(callbacks))
-    model.fit(rows, shuffle=False, validation_data=data, verbose=0)
+    model.fit(samples, shuffle=False, validation_data=data, verbose=0)
     return model.get_weights()
 
 

@@ -74,11 +74,11 @@ class JoinedJob(StaticJob):
 
 
 def run(count, work, joining=0, job=lambda control, rank: StaticJob()):
-    places = [f"127.0.0.1:{port}" for port in free_ports(count + joining)]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(count + joining)]
 
     def start(rank):
         is_joining = rank >= count
-        with contextlib.closing(ElasticMesh(rank, places[: max(count, rank + 1)], 10.0, is_joining=is_joining)) as mesh:
+        with contextlib.closing(ElasticMesh(rank, addresses[: max(count, rank + 1)], 10.0, is_joining=is_joining)) as mesh:
             backend = create_elastic_backend(mesh)
             retrier = Retrier(backend.control, backend.members, job(backend.control, rank))
             result = work(rank, mesh, backend.control, retrier)
@@ -152,7 +152,7 @@ def test_an_unrelated_error_is_not_retried():
     assert run(2, work) == [0, 0]
 
 
-def test_the_placeholder_control_plane_echoes():
+def test_the_placeholder_control_plane_always_agrees():
     control = ElasticControlPlane(PlaceholderControlPlane())
     assert (control.rank, control.size) == (1, 2)
     assert control.all_gather_array(np.array([3])).tolist() == [3, 3]

@@ -26,7 +26,7 @@ def test_in_one_replica_it_is_keras_own_clipping(kind):
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_clipping_follows_the_all_reduce():
-    """Gradients +10 and -9: of norm 1 after the sum. Clipped before, they would be +1 and -1."""
+    """Gradients +10 and -9: of norm 1 after the all-reduce. Clipped before, they would be +1 and -1."""
     strategy = HierarchicalStrategy()
     with strategy.scope():
         w, optimizer = tf.Variable(0.0), GlobalClip(keras.optimizers.SGD(1.0), global_clipnorm=1.0)
@@ -38,7 +38,7 @@ def test_clipping_follows_the_all_reduce():
 
     tf.function(lambda: strategy.run(replica))()
     assert all(copy.numpy() == -1.0 for copy in strategy.experimental_local_results(w))
-    # Used alone afterwards, the inner optimizer sums again.
+    # Used alone afterwards, the inner optimizer all-reduces again.
     inner = optimizer.inner_optimizer
     tf.function(lambda: strategy.run(lambda: inner.apply_gradients([(tf.constant(1.0), w)])))()
     expected = -1.0 - strategy.num_replicas_in_sync

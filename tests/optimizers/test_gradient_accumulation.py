@@ -26,24 +26,24 @@ def accumulating(steps):
 def test_equals_one_process():
     """Batches left over at the end of an epoch are carried on; a short last batch counts as one (keras#20582).
 
-    Of 50 rows the last batch has 2, so some replicas have none: it is carried on in the first epoch, and
+    Of 50 samples the last batch has 2, so some replicas have none: it is carried on in the first epoch, and
     ends an update in the second.
     """
     strategy = HierarchicalStrategy()
     adam = lambda steps: GradientAccumulation(keras.optimizers.Adam(0.01), steps)  # noqa: E731
     for make, cases in {accumulating: ((50, 2, 2), (56, 16, 2)), adam: ((53, 3, 2),)}.items():
-        for rows, steps, epochs in cases:
+        for samples, steps, epochs in cases:
             results = train(
                 strategy,
                 mlp,
-                some_data(rows=rows),
+                some_data(samples),
                 fit={"batch_size": 8, "epochs": epochs},
                 optimizer=lambda make=make, steps=steps: make(steps),
                 loss=lambda: "mse",
             )
             assert_same_training(results)
             updates = int(results[0][0].optimizer.iterations.numpy())
-            assert updates == results[1][0].updates == epochs * -(-rows // 8) // steps
+            assert updates == results[1][0].updates == epochs * -(-samples // 8) // steps
             assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
 
 
@@ -57,7 +57,7 @@ def test_nothing_is_sent_but_in_the_last_batch():
     with strategy.scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(50)])
         model.compile(GradientAccumulation(keras.optimizers.SGD(0.1), 4), "mse")
-    x, _ = some_data(rows=32)
+    x, _ = some_data(32)
     model.fit(x, np.zeros((32, 50), "float32"), batch_size=4, shuffle=False, verbose=0)
     assert sum(size > 300 for size in sums) == 2  # 8 batches, 350 elements
 

@@ -13,7 +13,7 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import LARS
 
 
-def twin(weights, steps, rate, m, beta, eta, epsilon, nesterov):
+def reference(weights, steps, rate, m, beta, eta, epsilon, nesterov):
     """The rule in NumPy, float64, for one variable."""
     w, v = weights.astype(np.float64), np.zeros_like(weights, np.float64)
     for g in steps:
@@ -26,7 +26,7 @@ def twin(weights, steps, rate, m, beta, eta, epsilon, nesterov):
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_equals_its_twin(nesterov):
+def test_matches_the_reference(nesterov):
     variables = some_variables()
     before = [v.numpy() for v in variables]
     optimizer = LARS(0.5, momentum=0.9, weight_decay=0.01, trust_coefficient=0.02, epsilon=1e-3, nesterov=nesterov)
@@ -37,7 +37,7 @@ def test_equals_its_twin(nesterov):
         decay, eta = (0.01, 0.02) if "kernel" in variable.name else (0.0, 0.0)
         gradients = [step[index].numpy() for step in steps]
         if eta:
-            expected = twin(before[index], gradients, 0.5, 0.9, decay, eta, 1e-3, nesterov)
+            expected = reference(before[index], gradients, 0.5, 0.9, decay, eta, 1e-3, nesterov)
         else:
             expected = plain_momentum(before[index], gradients, 0.5, nesterov)
         np.testing.assert_allclose(variable.numpy(), expected, rtol=1e-5, atol=1e-6)
@@ -107,8 +107,8 @@ def test_exclusion_of_nothing_and_of_more():
 
 
 @on_ranks(Layout(2, 2, "mpi"))
-def test_rates_of_layers_are_the_same_to_the_bit_on_all_ranks():
-    """TensorFlow rewrote the arithmetic of a step in one way on one rank, and in another on the other."""
+def test_trust_ratios_are_bitwise_equal_on_all_ranks():
+    """Grappler may rewrite the arithmetic of a step differently on each rank."""
     strategy = HierarchicalStrategy()
     mixed_precision.set_global_policy("mixed_float16")
     for _ in range(3):

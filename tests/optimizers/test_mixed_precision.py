@@ -88,7 +88,7 @@ def a_skipped_step_leaves_residuals_and_accumulators_unchanged(strategy):
         assert model.optimizer.scale == 2.0**14
 
 
-class MeanOfRows(keras.layers.Layer):
+class BatchMean(keras.layers.Layer):
     """Adds a part of the samples' mean, which is NaN where there are none, and so is the gradient of the part."""
 
     def build(self, shape):
@@ -99,13 +99,13 @@ class MeanOfRows(keras.layers.Layer):
 
 
 @check
-def a_replica_without_rows_is_no_reason_to_skip(strategy):
+def an_empty_shard_is_no_reason_to_skip(strategy):
     """The gradients that are accumulated for a later all-reduce must be free of its NaN."""
     x = np.random.default_rng(0).normal(size=(17, 4)).astype("float32")
     for inner in (lambda: GradientAccumulation(sgd(), 2), lambda: DGC(0.01, sparsity=0.6, rampup=(), dense_below=0)):
         keras.utils.set_random_seed(1)  # from some weights it would diverge, and be infinite rightly
         with strategy.scope():
-            layers = [keras.layers.Dense(3), MeanOfRows(), keras.layers.Dense(1)]
+            layers = [keras.layers.Dense(3), BatchMean(), keras.layers.Dense(1)]
             model = keras.Sequential([keras.Input((4,)), *layers])
             model.compile(LossScaleOptimizer(inner(), dynamic_growth_steps=100), lambda t, p: tf.reduce_mean(tf.square(t - p)))
         model.fit(x, x.sum(1, keepdims=True), batch_size=16, epochs=2, shuffle=False, verbose=0)  # the second batch has one sample

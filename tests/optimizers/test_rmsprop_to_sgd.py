@@ -9,7 +9,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.optimizers import RMSpropToSGD
 
 
-def twin(weights, steps, shares, rate, m, rms, rho, epsilon):
+def reference(weights, steps, shares, rate, m, rms, rho, epsilon):
     """The rule in NumPy, float64."""
     w, mean_square, velocity = weights.astype(np.float64), 0.0, 0.0
     for g, a in zip(steps, shares, strict=True):
@@ -19,7 +19,7 @@ def twin(weights, steps, shares, rate, m, rms, rho, epsilon):
     return w
 
 
-def test_equals_its_twin():
+def test_matches_the_reference():
     variables = some_variables()
     before = [v.numpy() for v in variables]
     optimizer = RMSpropToSGD(0.05, momentum=0.8, rmsprop_rate=1e-3, rho=0.9, epsilon=1e-6)
@@ -28,7 +28,7 @@ def test_equals_its_twin():
         optimizer.sgd_share.assign(share)
         apply(optimizer, gradients, variables)
     for index, variable in enumerate(variables):
-        expected = twin(before[index], [step[index].numpy() for step in steps], shares, 0.05, 0.8, 1e-3, 0.9, 1e-6)
+        expected = reference(before[index], [step[index].numpy() for step in steps], shares, 0.05, 0.8, 1e-3, 0.9, 1e-6)
         np.testing.assert_allclose(variable.numpy(), expected, rtol=1e-5, atol=1e-6)
 
 

@@ -32,10 +32,10 @@ def of_all_kinds():
     return keras.Model([words, numbers], [dense(1, 3, name="first")(x), dense(2, 4, name="second")(x)])
 
 
-def words_and_numbers(rows=24):
+def words_and_numbers(samples=24):
     rng = np.random.default_rng(3)
-    x = {"words": rng.integers(0, 7, (rows, 5)).astype("int32"), "numbers": rng.normal(size=(rows, 5, 3)).astype("float32")}
-    return x, [rng.normal(size=(rows, n)).astype("float32") for n in (1, 2)]
+    x = {"words": rng.integers(0, 7, (samples, 5)).astype("int32"), "numbers": rng.normal(size=(samples, 5, 3)).astype("float32")}
+    return x, [rng.normal(size=(samples, n)).astype("float32") for n in (1, 2)]
 
 
 @on_ranks(Layout(1, 3))
@@ -146,7 +146,7 @@ def test_recomputing_saves_fewer_activations_and_changes_nothing():
     weights, sizes = [], []
     for recompute in (False, True):
         model = compiled(PipelineModel(wide(), 2, "stash", 2, [3, 3], recompute=recompute))
-        fit(model, some_data(rows=32), batch_size=8)
+        fit(model, some_data(32), batch_size=8)
         weights.append(model.model.get_weights())
         sizes.append(sum(np.prod(shape) for shape in activation_shapes(model)))
     assert_close(*weights)
@@ -159,7 +159,7 @@ def activation_shapes(model):
 
     @tf.function
     def step():
-        minibatch, first = stages.forward(0, stages.enter((*some_data(rows=8), None), 1.0), stages.read(0))
+        minibatch, first = stages.forward(0, stages.enter((*some_data(8), None), 1.0), stages.read(0))
         _, second = stages.forward(1, minibatch, stages.read(1))
         return [*first, *second]
 
@@ -168,7 +168,7 @@ def activation_shapes(model):
 
 @on_ranks(Layout(1, 2))
 def test_half_precision():
-    data = some_data(rows=48)
+    data = some_data(48)
     mixed_precision.set_global_policy("mixed_float16")
     try:
         plain = compiled(mixed())
@@ -192,8 +192,8 @@ def mixed():
 
 
 @on_ranks(Layout(1, 2))
-def test_an_overflow_of_half_precision_is_no_step():
-    x, y = some_data(rows=16)
+def test_an_overflow_of_half_precision_skips_the_step():
+    x, y = some_data(16)
     y = y.copy()
     y[8:12] = 1e38
     mixed_precision.set_global_policy("mixed_float16")
@@ -210,7 +210,7 @@ def test_an_overflow_of_half_precision_is_no_step():
 
 @on_ranks(Layout(1, 2))
 def test_wrappers_clipping_and_sample_weights():
-    data, weights = some_data(rows=32), np.linspace(0, 2, 32, dtype="float32")
+    data, weights = some_data(32), np.linspace(0, 2, 32, dtype="float32")
 
     def small():
         return keras.Sequential([keras.Input((6,)), dense(6, 0, activation="tanh"), dense(1, 9)])
@@ -240,7 +240,7 @@ def test_wrappers_clipping_and_sample_weights():
 @on_ranks(Layout(1, 2))
 def test_a_loss_scale_that_changes_with_minibatches_in_flight():
     """It doubles at every step: gradients are divided by what their loss was multiplied by."""
-    data = some_data(rows=48)
+    data = some_data(48)
 
     def trained(optimizer):
         model = compiled(PipelineModel(mixed(), 2, "stash", balance=[2, 2]), optimizer)

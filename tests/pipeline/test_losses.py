@@ -12,14 +12,14 @@ from tests.training import dense
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 
-ROWS = 24  # each rank has whole pairs of samples
-X, ONE_HOT, CLASSES = np.random.default_rng(0).normal(size=(ROWS, 5)).astype("float32"), *(LOSSES[n]()[1][:ROWS] for n in (
+SAMPLES = 24  # each rank has whole pairs of samples
+X, ONE_HOT, CLASSES = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32"), *(LOSSES[n]()[1][:SAMPLES] for n in (
     "per sample", "ignored labels"
 ))  # fmt: skip
 CASES = {
     "one number": (lambda: dice, ONE_HOT, None),
-    "rows that are compared": (lambda: neighbours, ONE_HOT, None),
-    "ignored labels, weighted": (ignoring, CLASSES, WEIGHTS[:ROWS]),
+    "samples that are compared": (lambda: neighbours, ONE_HOT, None),
+    "ignored labels, weighted": (ignoring, CLASSES, WEIGHTS[:SAMPLES]),
     "a sum": (lambda: keras.losses.MeanSquaredError(reduction="sum"), ONE_HOT, None),
 }
 

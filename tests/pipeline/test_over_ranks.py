@@ -130,7 +130,7 @@ def stopped(model, data):
 
 
 @on_ranks(Layout(2, 2, "mpi"))
-def test_what_is_interrupted_is_left_out_on_all_ranks():
+def test_interrupted_minibatches_are_dropped_on_all_ranks():
     data = some_data(rows=48)
     strategy, model = over(2, schedule="spectrain")
     with strategy.scope():
@@ -206,6 +206,6 @@ def test_what_cannot_go_over_ranks_is_refused():
 
 
 @on_ranks(Layout(2, 1, "horovod"))
-def test_horovod_has_no_messages():
+def test_horovod_is_refused_for_lack_of_point_to_point_messages():
     with refused(IncompatibleFeaturesError, horovod=True, pipeline_over_ranks=2):
         tfdist.HierarchicalStrategy(pipelined=2)

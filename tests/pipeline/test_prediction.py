@@ -61,7 +61,7 @@ def test_optimizers_that_repeat_nothing(caplog):
             smoothed_update(optimizer)
 
 
-class Twin:
+class Reference:
     """A pipeline of layers tanh(x W + b), the last one linear, under the mean squared error and L2, clock by clock."""
 
     def __init__(self, weights, stages, schedule, rate=0.1, momentum=0.9):
@@ -75,9 +75,9 @@ class Twin:
         """One epoch."""
         self.moving, self.activations, self.back = {}, {}, {}
         for slot in one_forward_one_backward(self.stages, len(x) // batch):
-            rows = slice(slot.minibatch * batch, (slot.minibatch + 1) * batch)
+            samples = slice(slot.minibatch * batch, (slot.minibatch + 1) * batch)
             if slot.direction == FORWARD:
-                self.forward(slot.stage, slot.minibatch, x[rows], y[rows])
+                self.forward(slot.stage, slot.minibatch, x[samples], y[samples])
             else:
                 self.backward(slot.stage, slot.minibatch)
 
@@ -116,29 +116,29 @@ def tanh_chain(layers):
 
 
 @on_ranks(Layout(1, 4))
-def test_a_twin():
-    x, y = some_data(rows=60)
+def test_spectrain_matches_the_reference():
+    x, y = some_data(60)
     for stages in (2, 4):
         pipeline = PipelineModel(tanh_chain(4), stages, "spectrain", balance=[4 // stages] * stages)
         model = compiled(pipeline, keras.optimizers.SGD(0.05, momentum=0.9))
-        twin = Twin(model.model.get_weights(), stages, "spectrain", rate=0.05)
+        reference = Reference(model.model.get_weights(), stages, "spectrain", rate=0.05)
         fit(model, (x, y), epochs=2)
         for _ in range(2):
-            twin.train(x, y, 4)
-        assert_close(model.model.get_weights(), [w for stage in twin.w for w in stage])
+            reference.train(x, y, 4)
+        assert_close(model.model.get_weights(), [w for stage in reference.w for w in stage])
 
 
 @on_ranks(Layout(1, 4))
 def test_stages_on_one_device_are_kept_in_order():
-    """TensorFlow once ran an update before a pass had read the weights: most often where all stages share a device."""
-    x, y = some_data(rows=60)
+    """An update must wait until a pass has read the weights; the race is likeliest if all stages share a device."""
+    x, y = some_data(60)
     pipeline = PipelineModel(tanh_chain(8), ["CPU:0"] * 4, "stale", balance=[2] * 4)
     model = compiled(pipeline, keras.optimizers.SGD(0.05, momentum=0.9))
     start = model.model.get_weights()
-    twin = Twin(start, 4, "stale", rate=0.05)
+    reference = Reference(start, 4, "stale", rate=0.05)
     fit(model, (x, y), epochs=1)
-    twin.train(x, y, 4)
+    reference.train(x, y, 4)
     for _ in range(8):
-        assert_close(model.model.get_weights(), [w for stage in twin.w for w in stage])
+        assert_close(model.model.get_weights(), [w for stage in reference.w for w in stage])
         reset(model, start)
         fit(model, (x, y), epochs=1)

@@ -40,11 +40,11 @@ def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
     fit(model, some_data())
     variables = [unwrap(v) for v in model.model.trainable_variables]
     assert [v.device[-5:] for v in variables] == ["CPU:0"] * 4 + ["CPU:1"] * 4
-    places = {tuple(v.shape): set() for v in variables}
+    slot_devices = {tuple(v.shape): set() for v in variables}
     for slot in all_variables(model)[len(model.variables) :]:
-        if tuple(slot.shape) in places:
-            places[tuple(slot.shape)].add(slot.device[-5:])
-    assert places == {(6, 6): {"CPU:0", "CPU:1"}, (6,): {"CPU:0", "CPU:1"}, (6, 1): {"CPU:1"}, (1,): {"CPU:1"}}
+        if tuple(slot.shape) in slot_devices:
+            slot_devices[tuple(slot.shape)].add(slot.device[-5:])
+    assert slot_devices == {(6, 6): {"CPU:0", "CPU:1"}, (6,): {"CPU:0", "CPU:1"}, (6, 1): {"CPU:1"}, (1,): {"CPU:1"}}
 
 
 def check_evaluation_runs_on_the_devices_of_the_stages():

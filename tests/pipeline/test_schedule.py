@@ -48,7 +48,7 @@ def test_every_pass_once_in_an_order_that_data_allow(plan, stages, minibatches):
         assert all(earlier < later for earlier, later in itertools.pairwise(clocks))
 
 
-def test_no_stage_rests_between_filling_and_draining():
+def test_no_stage_idles_between_filling_and_draining():
     stages, minibatches = 4, 20
     slots = one_forward_one_backward(stages, minibatches)
     for clock in range(2 * stages, 2 * minibatches - 1):

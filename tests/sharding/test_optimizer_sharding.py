@@ -173,7 +173,7 @@ def test_saved_models_hold_the_whole_optimizer_state():
     with strategy.scope():
         weights = keras.callbacks.ModelCheckpoint("model.weights.h5", save_weights_only=True)
         found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()])
-        assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all sums
+        assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all reduced gradients
         OPTIMIZERS["DGC"] = lambda: DGC(0.1)
         with refused(IncompatibleFeaturesError, sharding=True, dgc="DGC"):
             train("DGC")
@@ -246,7 +246,7 @@ def train_large(optimizer, is_looked_up, callbacks=()):
     keras.utils.set_random_seed(1)
     generator = np.random.default_rng(0)
     first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
-    # A word once a batch: Keras's own optimizers take each place of one for a gradient of its own.
+    # Each token once per batch: Keras's optimizers treat each occurrence as a separate gradient.
     words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
     x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
     model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])

@@ -163,7 +163,7 @@ def test_a_server_with_a_wrong_proof_is_rejected():
         assert not call(caller, b"hello", b"one")
 
 
-def test_a_stranger_is_given_nothing_to_guess_the_secret_by():
+def test_an_unauthenticated_client_gets_no_proof():
     stranger, answerer = socket.socketpair()
     with stranger:
         with answerer:
@@ -172,7 +172,7 @@ def test_a_stranger_is_given_nothing_to_guess_the_secret_by():
         assert len(stranger.recv(1024)) == 16  # a random number
 
 
-def test_a_caller_learns_that_the_other_side_has_given_up():
+def test_a_client_notices_a_closed_handshake():
     with socket.create_server(("127.0.0.1", 0)) as server:
         caller, (answerer, _) = socket.create_connection(server.getsockname()), server.accept()
     answerer.settimeout(0.1)

@@ -1,4 +1,4 @@
-"""A rank that has died is told from one that is only out of reach."""
+"""Distinguishing a dead rank from an unreachable one."""
 
 from unittest import mock
 
