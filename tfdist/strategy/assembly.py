@@ -29,6 +29,7 @@ from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
+from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library
 from tfdist.strategy.preflight import versions
 from tfdist.sync.base import Sync
@@ -96,7 +97,8 @@ class Assembly(NamedTuple):
 def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
     is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
-    control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic)
+    vote = is_elastic and options.communicator not in ("tcp", "mpi") and can_use_horovod(options.devices, options.algorithm)
+    control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic, votes_horovod=vote)
     prepare_devices(backend, options.devices)
     features = options.features(backend)
     check_compatible({**features, Feature.BACKGROUND_SYNC: None})  # that depends on the topology: see below
@@ -135,6 +137,7 @@ def assemble(options: Options) -> Assembly:
         runner.state.register("sync", policy)
     synchronize_process_settings(world, control, coordinator)
     if isinstance(runner.recovery, ElasticRecovery):
+        publish_backend(backend.name, runner.recovery.members, coordinator)
         runner.recovery.share_start()
     return Assembly(runner, coordinator, devices, settings, _report_path(devices, backend, options, control.rank))
 
@@ -144,8 +147,6 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
-    if getattr(options.sync, "scope", None) == "hosts":
-        on_host.append("the all-reduce within a host")
     topology = devices.topology
     num_across = topology.num_hosts if topology.is_even else topology.size
     if isinstance(options.compression, str) and options.compression != "none" and num_across > 2 and devices.path.connects:

@@ -54,7 +54,7 @@ def choose_path(
     if backend.name == "horovod":
         reason = "Horovod was built without NCCL; build it with HOROVOD_GPU_OPERATIONS=NCCL, or use another launcher"
     elif backend.is_elastic:
-        reason = "the job is elastic; communicator='horovod' would use NCCL"
+        reason = "the job is elastic, and then only Horovod has NCCL: install it on all hosts, and pass communicator='horovod'"
     elif not can_connect:
         reason = "TensorFlow had started; create the strategy before any tensor, dataset or model"
     else:

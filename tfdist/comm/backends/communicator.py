@@ -8,15 +8,21 @@ import os
 from collections.abc import Mapping
 from typing import NamedTuple, TYPE_CHECKING
 
+import numpy as np
+
 from tfdist._compat.deprecated import current_backend_name
 from tfdist.cluster.backends import BACKENDS
 from tfdist.cluster.launch import Launch, read_launch
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 if TYPE_CHECKING:
     from tensorflow.python.distribute.cluster_resolver import ClusterResolver
+
+BACKEND_QUESTION = "backend"
 
 
 class Communicator(NamedTuple):
@@ -27,7 +33,11 @@ class Communicator(NamedTuple):
 
 
 def create_communicator(
-    name: str | ClusterResolver = "auto", environ: Mapping[str, str] | None = None, *, is_elastic: bool = False
+    name: str | ClusterResolver = "auto",
+    environ: Mapping[str, str] | None = None,
+    *,
+    is_elastic: bool = False,
+    votes_horovod: bool = False,
 ) -> Communicator:
     """Connects this process with the others of its job.
 
@@ -36,6 +46,7 @@ def create_communicator(
             Defaults to "auto".
         environ: The environment variables. Defaults to `os.environ`.
         is_elastic: Whether the job continues when a rank is lost. Defaults to `False`.
+        votes_horovod: In an elastic job over TCP, "auto" takes Horovod if all ranks vote for it. Defaults to `False`.
 
     Returns:
         The communicator; a local one if "auto" finds no launcher, or one that started a single process.
@@ -50,6 +61,7 @@ def create_communicator(
     """
     environ = os.environ if environ is None else environ
     name = current_backend_name(name) if isinstance(name, str) else name
+    votes_horovod &= name != "tcp"
     if not isinstance(name, str) and hasattr(name, "cluster_spec"):
         config = {"cluster": name.cluster_spec().as_dict(), "task": {"type": name.task_type, "index": name.task_id}}
         name, environ = "auto", {"TF_CONFIG": json.dumps(config)}
@@ -70,11 +82,32 @@ def create_communicator(
             "with the same --min-np, --max-np and --host-discovery-script.",
             launch=str(launch),
         )
+    if is_elastic and backend == "tcp":
+        backend = _agree_on_backend(launch, votes_horovod=votes_horovod)
     communicator = _connect(backend, launch, is_elastic=is_elastic)
     size = communicator.backend.size
     if launch is not None and size != launch.size and not communicator.backend.is_joining:
         raise _launch_error(launch, f"{backend} sees {size}: use the launcher that came with its library.", communicator=backend)
     return communicator
+
+
+def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
+    """A joining worker follows the job. If it cannot, it is refused when it compares its settings with the job's."""
+    from tfdist.comm.backends.tcp.backend import connect_members  # imports TensorFlow
+
+    try:
+        mesh = connect_members(launch)
+        if not mesh.is_joining:
+            control = TcpControlPlane(TcpTransport(mesh))
+            votes = control.all_gather_array(np.array([votes_horovod], np.int8))
+            control.connect([mesh.rank])  # closes its connections
+            return "horovod" if votes.all() else "tcp"
+    except Exception as error:
+        raise _launch_error(launch, f"the backend does not start ({type(error).__name__}: {error}).", communicator="tcp") from error
+    try:
+        return mesh.ask(BACKEND_QUESTION) if votes_horovod else "tcp"
+    except ConnectionError:  # the job has ended, which its next question reports
+        return "tcp"
 
 
 def _launch_error(launch: Launch | None, problem: str, **received: object) -> LaunchError:

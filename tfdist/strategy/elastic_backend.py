@@ -1,0 +1,39 @@
+"""Whether an elastic job sends by Horovod: after a failure its NCCL can start again, which TensorFlow's cannot."""
+
+import importlib
+import logging
+import os
+
+import tensorflow as tf
+
+from tfdist.cluster.launch import COLLECTIVES
+from tfdist.comm.backends.communicator import BACKEND_QUESTION
+from tfdist.comm.backends.membership import Membership
+from tfdist.comm.coordinator import Coordinator
+
+_log = logging.getLogger(__name__)
+
+
+def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
+    """This process's vote. Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own."""
+    if devices is not None or algorithm != "auto" or os.environ.get(COLLECTIVES) == "host":
+        return False
+    gpus = tf.config.get_visible_devices("GPU")
+    if not gpus or any(len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in gpus):
+        return False
+    try:
+        return bool(importlib.import_module("horovod.tensorflow").nccl_built())
+    except Exception as error:  # a build for another TensorFlow fails in many ways
+        _log.info("Horovod does not load: %r", error)
+        return False
+
+
+def publish_backend(name: str, members: Membership, coordinator: Coordinator) -> None:
+    """Has each barrier tell the workers that ask which backend the job has."""
+    requests, has_join_request = members.mesh.join_requests, coordinator.has_join_request
+
+    def answer() -> bool:
+        requests.answer({BACKEND_QUESTION: name})
+        return has_join_request()
+
+    coordinator.has_join_request = answer
