@@ -34,8 +34,11 @@ spec:
               env:
                 # A node may have to fetch the image first.
                 - {name: TFDIST_START_TIMEOUT_S, value: "900"}
+                # With GPUs, TensorFlow listens too.
+                - {name: TFDIST_COLLECTIVE_PORT, value: "2223"}
               ports:
                 - {name: tfjob-port, containerPort: 2222}
+                - {name: collectives, containerPort: 2223}
               volumeMounts:
                 - {name: shared-memory, mountPath: /dev/shm}
               resources:

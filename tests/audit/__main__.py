@@ -2,7 +2,8 @@
 
     python -m tests.audit dgc lars        only these, with the operations that they wait for
 
-Prints how often each step waits for the host, and each gradient that leaves its device; exits with 1 if one does.
+Prints how often each step waits for the host, and each gradient that leaves its device; exits with 1 if one does, or
+if a step waits more often than its program allows.
 """
 
 import os

@@ -8,7 +8,7 @@ The step is traced on logical CPUs: CPU:0 stands for the host, and the replicas'
     any other                         the device of the enclosing call, else the first GPU
     without a GPU kernel              the host
 
-A kernel may keep some arguments in host memory, as most do with int32.
+A kernel may keep some arguments in host memory, as most do with int32. Waits are followed along data and control edges.
 """
 
 import dataclasses
@@ -28,6 +28,9 @@ _METADATA = ("Shape", "ShapeN", "Size", "Rank")
 _IN_MODEL = re.compile(r"(^|/)(gradient_tape|model)(_\d+)?/")
 """One process has the copies within the forward and backward pass too."""
 _PYTHON = ("PyFunc", "PyFuncStateless", "EagerPyFunc")
+_SIZED_BY_VALUES = ("DynamicPartition", "Unique", "Where")
+"""Their GPU kernels copy the size of the result to the host."""
+_BACKWARD = re.compile(r"(^|/)gradient_tape(_\d+)?/")
 
 
 class Value(NamedTuple):
@@ -46,42 +49,50 @@ class Audit:
         gpus: The devices that stand for GPUs.
         faults: A line for each large tensor that reaches host memory, or another GPU without a collective.
         waits: The Python calls and copies to the host that work on a large tensor waits for, in the graph with the most.
+        early_waits: Those of them that the backward pass waits for, likewise.
         collectives: How many collective operations there are.
     """
 
     gpus: list[str]
     faults: list[str] = dataclasses.field(default_factory=list)
     waits: frozenset = frozenset()
+    early_waits: frozenset = frozenset()
     collectives: int = 0
 
     def add(self, graph):
         variables = {inner.name: short_name(outer.device) for outer, inner in graph.captures if outer.dtype == tf.resource}
-        self._waits = set()
+        self._waits, self._early = set(), set()
         self._walk(graph, [Value(variables.get(tensor.name)) for tensor in graph.inputs], self.gpus[0])
-        self.waits = max(self.waits, frozenset(self._waits), key=len)
+        self.waits = max(frozenset(self._waits), self.waits, key=len)
+        self.early_waits = max(self.early_waits, frozenset(self._early), key=len)
 
-    def _walk(self, graph, inputs, default):
-        values = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}
+    def _walk(self, graph, inputs, default, before=frozenset()):
+        """The results of a graph that starts after the waits `before`, and all waits that precede its end."""
+        values, finished = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}, {}
         for op in _needed(graph):
             given = [values[tensor.name] for tensor in op.inputs]
-            results = self._call(op, given, default) if _functions_of(op) else self._run(op, given, default)
+            after = before.union(*(finished.get(control, ()) for control in op.control_inputs))
+            results, finished[op] = (self._call if _functions_of(op) else self._run)(op, given, default, after)
             values.update(zip((tensor.name for tensor in op.outputs), results, strict=False))
-        return [values[tensor.name] for tensor in graph.outputs]
+        return [values[tensor.name] for tensor in graph.outputs], before.union(*finished.values())
 
-    def _call(self, op, given, default):
-        is_work = any(value.is_large or tensor.dtype == tf.resource for tensor, value in zip(op.inputs, given, strict=True))
-        if is_work and ("If" in op.type or "Case" in op.type):
-            self._waits |= self._moved(op, op.inputs[0], given[0], HOST)
+    def _call(self, op, given, default, after):
+        if "If" in op.type or "Case" in op.type:
+            after |= self._moved(op, op.inputs[0], given[0], HOST)
+        if "_XlaMustCompile" in op.node_def.attr:  # it starts when it has all its inputs
+            after = after.union(*(value.waits for value in given))
+        finished = after
         for name in reversed(_functions_of(op)):
             body = op.graph._get_function(name).graph
-            results = self._walk(body, given[len(given) - len(body.inputs) :], short_name(op.device) or default)
-        return given if "While" in op.type else results
+            results, waits = self._walk(body, given[len(given) - len(body.inputs) :], short_name(op.device) or default, after)
+            finished |= waits
+        return given if "While" in op.type else results, finished
 
-    def _run(self, op, given, default):
-        if op.type == "Const":
-            return [Value()]
+    def _run(self, op, given, default, after):
+        if op.type in ("Const", "NoOp"):
+            return [Value(waits=after)], after
         if op.type == "Identity" and (op.inputs[0].dtype == tf.resource or not op.device):  # Grappler removes it
-            return given
+            return [given[0]._replace(waits=given[0].waits | after)], given[0].waits | after
         self.collectives += op.type.startswith(("Collective", "Horovod"))
         variables = [value.device for tensor, value in zip(op.inputs, given, strict=True) if tensor.dtype == tf.resource]
         follows = [given[0].device] if op.type in _METADATA else []
@@ -92,7 +103,8 @@ class Audit:
         def memories(arguments):
             return [HOST if device == HOST or name in on_host else device for name in _names(op, arguments)]
 
-        waits = frozenset([op.name] if op.type in _PYTHON else [])
+        reports_size = op.type in _SIZED_BY_VALUES and device != HOST and not _IN_MODEL.search(op.name)
+        waits = after | {op.name} if op.type in _PYTHON or reports_size else after
         for tensor, value, memory in zip(op.inputs, given, memories(op.op_def.input_arg), strict=True):
             waits |= self._moved(op, tensor, value, memory)
         follows_large = any(value.is_large for value in given) or op.type in ("ResourceGather", "UnsortedSegmentSum")
@@ -101,9 +113,10 @@ class Audit:
         results = [Value(memory, _is_large(tensor, follows_large), waits) for tensor, memory in results]
         if device != HOST and any(value.is_large for value in (*given, *results)):
             self._waits |= waits
+            self._early |= waits if _BACKWARD.search(op.name) else set()
         if device == HOST and any(result.is_large for result in results):
             self.faults.append(f"{op.type} {op.name} computes {op.outputs[0].shape} on the host")
-        return results
+        return results, waits
 
     def _moved(self, op, tensor, value, memory):
         """Notes a copy of a large tensor; returns what the reader has waited for."""

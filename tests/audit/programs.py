@@ -24,7 +24,10 @@ X, Y = _random.integers(0, 16, (BATCH + 3, 3)), _random.normal(size=(BATCH + 3, 
 
 
 class Program(NamedTuple):
-    """`tolerance` is relative to how far training moves the weights. A lossy method is compared with itself on the host backend."""
+    """`tolerance` is relative to how far training moves the weights. A lossy method is compared with itself on the host backend.
+
+    `waits` is how often a step may wait for the host, in one process and in several.
+    """
 
     options: Callable[[], dict] = dict
     optimizer: Callable[[], object] = lambda: keras.optimizers.SGD(0.05, momentum=0.9)
@@ -33,6 +36,8 @@ class Program(NamedTuple):
     dtype: str = "float32"
     has_embedding: bool = False
     is_lossy: bool = False
+    waits: tuple[int, int] = (0, 1)
+    on_two_hosts: bool = True
 
 
 PROGRAMS = {
@@ -42,6 +47,13 @@ PROGRAMS = {
         optimizer=lambda: tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=8.0),
         tolerance=1e-2,
         dtype="mixed_float16",
+        waits=(1, 2),
+    ),
+    "compiled mixed": Program(
+        optimizer=lambda: tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.05, 0.9), initial_scale=8.0),
+        tolerance=1e-2,
+        jit_compile=True,
+        dtype="mixed_float16",
     ),
     "hierarchical": Program(lambda: {"algorithm": "hierarchical"}),
     "fp16": Program(lambda: {"compression": "fp16"}, tolerance=1e-3, is_lossy=True),
@@ -49,9 +61,18 @@ PROGRAMS = {
     "int8": Program(lambda: {"compression": "int8"}, tolerance=1e-2, is_lossy=True),
     "powersgd": Program(lambda: {"compression": tfdist.compression.PowerSGD(start_step=0)}, tolerance=1e-3, is_lossy=True),
     "dgc": Program(optimizer=lambda: tfdist.optimizers.DGC(0.05, sparsity=0.9, rampup=()), tolerance=1e-3, is_lossy=True),
+    "warm-up": Program(
+        optimizer=lambda: tfdist.optimizers.DGC(
+            0.05, sparsity=0.9, rampup=(0.75,), rampup_steps=1, values="float16", dense_below=200
+        ),
+        tolerance=1e-3,
+        is_lossy=True,
+        waits=(1, 2),
+    ),
     "lars": Program(optimizer=lambda: tfdist.optimizers.LARS(1.0)),
     "sharding": Program(lambda: {"shard_optimizer": True}),
-    "embedding": Program(has_embedding=True),
+    "embedding": Program(has_embedding=True, waits=(0, 2)),
+    "local sgd": Program(lambda: {"sync": tfdist.sync.LocalSGD(2, scope="hosts")}, on_two_hosts=False),
 }
 
 
@@ -96,6 +117,7 @@ def create_strategy(collectives, *, on_two_hosts=True, **options):
 def run_and_audit(name, *, is_custom=False, **options):
     """Asserts that a program gives what one process gives, and the same on all replicas; returns the audit of its steps."""
     program, graphs, run = PROGRAMS[name], [], StepRunner.run
+    options.setdefault("on_two_hosts", program.on_two_hosts)
     strategy = create_strategy("device", **program.options(), **options)
 
     def run_and_record(*args, **kwargs):

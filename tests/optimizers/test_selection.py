@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from tests.errors import refused
 from tfdist.errors import UnsupportedError
-from tfdist.optimizers.selection import join, sample_of, select, split
+from tfdist.optimizers.selection import join, sample_of, select, select_padded, split
 
 
 def chosen(values, density, offset=0, sparsity=None):
@@ -83,3 +83,15 @@ def test_a_sample_fits_into_the_array(length, sparsity):
     assert 1 <= count <= length
     assert (stride - 1) + stride * (count - 1) < length  # from any offset below the stride
     assert count == length or count * (1 - sparsity) >= 39.99
+
+
+@pytest.mark.parametrize("offset", [0, 3, 400_000])
+@pytest.mark.parametrize("density", [0.001, 0.25, 0.9])
+def test_the_padded_selection_is_the_same(density, offset):
+    normal = np.random.default_rng(offset).normal(size=100_000).astype("float32")
+    for values in (normal, normal.round(), normal * (normal > 3.5), 0 * normal):
+        indices, is_selected = select_padded(tf.constant(values), tf.constant(density), 1 - density, tf.constant(offset, tf.int64))
+        assert sorted(indices[is_selected].numpy()) == sorted(chosen(values, density, offset))
+    normal[5] = np.nan
+    indices, is_selected = select_padded(tf.constant(normal), tf.constant(density), 1 - density, tf.constant(offset, tf.int64))
+    assert 5 in indices[is_selected].numpy()

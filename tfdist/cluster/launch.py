@@ -16,6 +16,7 @@ JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
 SAVES = "TFDIST_SAVES"  # a file that the chief creates when it exits after training, so that no other rank saves for it
 SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
 COLLECTIVES = "TFDIST_COLLECTIVES"  # "device" or "host"; by default the first on GPUs, and the second on CPUs
+COLLECTIVE_PORT = "TFDIST_COLLECTIVE_PORT"  # the first of the ports on which TensorFlow connects a host's processes
 LOCAL_SLOT = "TFDIST_LOCAL_SLOT"  # which share of its host's GPUs a process of an elastic job takes, as "1/4"
 KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 # Exit codes.
@@ -33,6 +34,16 @@ def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
     if not (slot.isdecimal() and count.isdecimal() and int(slot) < int(count)):
         raise InvalidArgumentError(f"{LOCAL_SLOT} must name a free share of the GPUs, as 0/2.", slot=environ[LOCAL_SLOT])
     return int(slot), int(count)
+
+
+def collective_ports(environ: Mapping[str, str], count: int) -> range:
+    """So many ports from the one that the user has opened for TensorFlow; none if any will do."""
+    text = environ.get(COLLECTIVE_PORT)
+    if not text:
+        return range(0)
+    if not (text.isdecimal() and 0 < int(text) <= 2**16 - count):
+        raise InvalidArgumentError(f"{COLLECTIVE_PORT} must be a port, from 1 to {2**16 - count}.", port=text)
+    return range(int(text), int(text) + count)
 
 
 def secret(environ: Mapping[str, str]) -> str:

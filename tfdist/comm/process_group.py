@@ -12,6 +12,7 @@ from tensorflow.python.distribute.values import Mirrored
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
+from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
 from tfdist.comm.backends.local import connect
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.executor import create_local_executor, Executor
@@ -89,6 +90,16 @@ class ProcessGroup:
         """This rank's subgroup among disjoint groups of ranks."""
         return create_subgroup(self._backend, groups)
 
+    def split_on_devices(self, groups: Sequence[Sequence[int]]) -> Subgroup | None:
+        """The same among the ranks' first devices; None if gradients pass through host memory."""
+        backend = self._global_executor._backend
+        return None if backend is backend.host else backend.group(groups)
+
+    @property
+    def device(self) -> str:
+        """Where this rank's sums are, if that is a GPU or stands for one, and should not wait for the host; else empty."""
+        return self._executor.local.first
+
     def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
         """Waits for all ranks, and returns the sum of their integers."""
         return self._executor.barrier(purpose, value)
@@ -141,13 +152,21 @@ class ProcessGroup:
         """
         dense = [index for index, copies in enumerate(values) if not isinstance(copies[0], tf.IndexedSlices)]
         tensors = [values[index] for index in dense]
+        with outside_xla(Outside.DYNAMIC):
+            sparse = {i: self._begin_sparse(values[i], merges_slices) for i in sorted(set(range(len(values))) - set(dense))}
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
             sums = self._executor.to_owners(tensors, [owners[index] for index in dense])
         totals = dict(zip(dense, sums, strict=True))
         with outside_xla(Outside.DYNAMIC):
-            return [totals[i] if i in totals else self._all_reduce_sparse(each, merges_slices) for i, each in enumerate(values)]
+            return [totals[i] if i in totals else sparse[i]() for i in range(len(values))]
+
+    def _begin_sparse(self, copies: Copies, merges: bool) -> Callable[[], tf.IndexedSlices]:
+        if not self.device:
+            return lambda: self._all_reduce_sparse(copies, merges)
+        gather = self._executor.all_gather if self.active_world.has_peers else None
+        return begin_sparse_all_reduce(copies, self._executor.local, gather, merges=merges)
 
     def _all_reduce_sparse(self, copies: Copies, merges: bool) -> tf.IndexedSlices:
         merge = merge_duplicates if merges else lambda slices: slices
@@ -160,8 +179,7 @@ class ProcessGroup:
         if not self.active_world.has_peers:
             return local
         values, indices = self._executor.all_gather(local.values), self._executor.all_gather(local.indices)
-        with tf.device(self._executor.local.first):
-            return merge(tf.IndexedSlices(values, indices, local.dense_shape))
+        return merge(tf.IndexedSlices(values, indices, local.dense_shape))
 
     def sum_locally(self, values: list[Copies]) -> list[tf.Tensor]:
         """Sums each dense value over this rank's devices."""

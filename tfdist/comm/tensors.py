@@ -37,6 +37,18 @@ def copies_of(total: Gradient) -> list[tf.Tensor] | None:
     return getattr(total, "tfdist_copies", None)
 
 
+def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
+    """A tensor to all-gather, with a note of every rank's number of rows, which saves a message; a scalar if they are equal."""
+    noted = tf.identity(tensor)
+    noted.tfdist_lengths = lengths
+    return noted
+
+
+def lengths_of(tensor: tf.Tensor) -> tf.Tensor | None:
+    """What `with_lengths` has noted."""
+    return getattr(tensor, "tfdist_lengths", None)
+
+
 def cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     """Casts a tensor and its copies, each on its device."""
     if tensor.dtype == dtype:

@@ -18,7 +18,7 @@ from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.optimizer import LocalOptimizer
 from tfdist.optimizers.global_clip import clip
-from tfdist.optimizers.selection import join, select, split, to_wire
+from tfdist.optimizers.selection import all_gather_padded, join, select, select_padded, split, to_wire
 from tfdist.state.placement import PARTIAL, placement_of, set_placement
 from tfdist.step.runner import runner_of
 from tfdist.xla.scopes import Outside, outside_xla
@@ -207,13 +207,16 @@ class DGC(LocalOptimizer):
         stages = [*self.rampup, self.sparsity]
         # The values and indices of all ranks would be larger than the dense gradient.
         is_dense = [(1 - sparsity) * group_of(distribution).size >= 1 for sparsity in stages]
-        stage = tf.minimum(tf.cast(self.iterations_now(), tf.int32) // self.rampup_steps, len(stages) - 1)
+        steps = self.iterations_now() if self.rampup else 0
+        with tf.device("CPU:0"):  # the stage decides on shapes
+            stage = tf.minimum(tf.cast(steps, tf.int32) // self.rampup_steps, len(stages) - 1)
+            density, is_dense_now = 1.0 - tf.gather(stages, stage), tf.gather(is_dense, stage)
         send_dense = functools.partial(self._send_dense, distribution, variables, rate)
-        send_sparse = functools.partial(self._send_sparse, distribution, variables, rate, 1.0 - tf.gather(stages, stage))
+        send_sparse = functools.partial(self._send_sparse, distribution, variables, rate, density)
         if len(set(is_dense)) == 1:
             (send_dense if is_dense[0] else send_sparse)()
         else:
-            tf.cond(tf.gather(is_dense, stage), send_dense, send_sparse)
+            tf.cond(is_dense_now, send_dense, send_sparse)
 
     def _send_dense(self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor) -> None:
         residuals = [first_copy(self.slot("residual", variable)) for variable in variables]
@@ -230,10 +233,15 @@ class DGC(LocalOptimizer):
             coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
             weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
 
-        offset = tf.cast(self.iterations_now(), tf.int32)
-        selected = [self._take_largest(variable, density, offset) for variable in variables]
-        lengths = [unwrap(variable).shape.num_elements() for variable in variables]
-        received = split(runner_of(distribution).exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
+        runner, steps = runner_of(distribution), self.iterations_now()
+        if runner.group.device:
+            with tf.device(runner.group.device):
+                selected = [self._take_padded(variable, density, tf.cast(steps, tf.int64)) for variable in variables]
+                received = all_gather_padded(selected, runner.exchange_sparse)
+        else:
+            selected = [self._take_largest(variable, density, tf.cast(steps, tf.int32)) for variable in variables]
+            lengths = [unwrap(variable).shape.num_elements() for variable in variables]
+            received = split(runner.exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
         for (indices, values), variable in zip(received, variables, strict=True):
             if self.momentum_correction:
                 (change,) = group_of(distribution).mirror([tf.cast(rate, values.dtype) * values], [unwrap(variable)])
@@ -254,6 +262,19 @@ class DGC(LocalOptimizer):
         if self.momentum_correction and self.momentum_masking:
             velocity = first_copy(self.slot("velocity", variable))
             velocity.scatter_update(tf.IndexedSlices(tf.zeros_like(exact), indices))
+        return indices, values
+
+    def _take_padded(self, variable: tf.Variable, density: tf.Tensor, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        """The same, padded with zeros to a length that all ranks know."""
+        residual, velocity = (first_copy(self.slot(name, variable)) for name in ("residual", "velocity"))
+        indices, is_sent = select_padded(residual.read_value(), density, self.sparsity, offset)
+        exact = tf.gather(residual, indices)
+        zeros = tf.zeros_like(exact)
+        values = to_wire(tf.where(is_sent, exact, zeros), _WIRE[self.values])
+        error = exact - tf.cast(values, exact.dtype)
+        residual.scatter_update(tf.IndexedSlices(tf.where(tf.math.is_finite(error) | ~is_sent, error, zeros), indices))
+        if self.momentum_correction and self.momentum_masking:
+            velocity.scatter_update(tf.IndexedSlices(tf.where(is_sent, zeros, tf.gather(velocity, indices)), indices))
         return indices, values
 
     def _update_dense(

@@ -1,10 +1,13 @@
 """Top-k selection by a sampled threshold, and the wire format of the selected elements."""
 
+import itertools
 import math
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist.comm.gather import Gather
+from tfdist.comm.tensors import with_lengths
 from tfdist.errors import UnsupportedError
 
 _MIN_SELECTED_IN_SAMPLE = 40
@@ -42,6 +45,41 @@ def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.
     return tf.cond(too_many, largest, lambda: indices)
 
 
+def select_padded(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """`select` in shapes that only `density` decides, so that a GPU need not report any to the host.
+
+    Returns the int64 indices of as many of the largest elements as could be selected, and whether each of them is.
+    """
+    length = int(residual.shape[0])
+    count, stride = sample_of(length, sparsity)
+    with tf.device("CPU:0"):
+        wanted, in_sample = tf.math.ceil(density * length), tf.cast(tf.math.ceil(density * count), tf.int32)
+        limit = tf.minimum(tf.cast(_TOLERANCE * wanted, tf.int32), length)
+        positions = tf.cast(limit, tf.int64)
+    magnitude = tf.where(tf.math.is_nan(residual), tf.constant(np.inf, residual.dtype), tf.abs(residual))
+    # TensorFlow computes with int32 on the host. The product wraps around as in `_threshold`.
+    start = ((offset * _STEP_BETWEEN_SAMPLES + 2**31) % 2**32 - 2**31) % (length - stride * (count - 1))
+    sample = tf.gather(magnitude, start + stride * _range(count))
+    threshold = tf.maximum(tf.reduce_min(tf.math.top_k(sample, in_sample, sorted=False).values), np.finfo(np.float32).tiny)
+    passed = tf.math.count_nonzero(magnitude >= threshold)
+    is_selected = _range(positions) < tf.where(passed > positions, tf.cast(wanted, tf.int64), passed)
+    return tf.cast(tf.math.top_k(magnitude, limit).indices, tf.int64), is_selected
+
+
+def all_gather_padded(selected: list[tuple[tf.Tensor, tf.Tensor]], gather: Gather) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    """The indices and float32 values of all ranks for each array, in one message; all ranks have equally many."""
+    indices, values = (tf.concat(list(parts), 0) for parts in zip(*selected, strict=True))
+    width, count = values.dtype.size, tf.size(values)
+    rows = tf.concat([tf.bitcast(values, tf.uint8), tf.bitcast(tf.cast(indices, tf.int32), tf.uint8)], 1)
+    padded = count + count % 2  # to whole words
+    received = gather(with_lengths(tf.concat([rows, tf.zeros([count % 2, width + 4], tf.uint8)], 0), padded))
+    received = tf.reshape(received, [-1, padded, width + 4])
+    values = tf.cast(tf.bitcast(received[..., :width], values.dtype), tf.float32)
+    indices = tf.cast(tf.bitcast(received[..., width:], tf.int32), tf.int64)
+    bounds = itertools.pairwise(itertools.accumulate((tf.size(part) for _, part in selected), initial=0))
+    return [(tf.reshape(indices[:, start:end], [-1]), tf.reshape(values[:, start:end], [-1])) for start, end in bounds]
+
+
 def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     """Casts to the wire dtype; finite values saturate at its largest number, and infinities stay infinite.
 
@@ -70,6 +108,11 @@ def split(message: tf.Tensor, dtype: tf.DType, lengths: list[int]) -> list[tuple
     array = tf.searchsorted(starts, indices, side="right") - 1
     parts = zip(tf.dynamic_partition(indices, array, len(lengths)), tf.dynamic_partition(values, array, len(lengths)), strict=True)
     return [(part - start, value) for (part, value), start in zip(parts, starts, strict=False)]
+
+
+def _range(limit: int | tf.Tensor) -> tf.Tensor:
+    """In int64; `tf.range` would cast its bounds on the GPU."""
+    return tf.raw_ops.Range(start=tf.constant(0, tf.int64), limit=limit, delta=1)
 
 
 def _starts(lengths: list[int]) -> np.ndarray:

@@ -7,12 +7,14 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.device.backend import DeviceBackend
 from tfdist.comm.backends.device.collectives import Collectives
+from tfdist.comm.backends.device.watched import WatchedBackend
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
+from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.selection import create_compressed_reducer, create_owner_reducer, create_reducer, create_subgroups
 from tfdist.comm.reducers.small import SmallReducer
 from tfdist.compression import PowerSGD
@@ -50,6 +52,8 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
         if collectives is not None and path.connects:
             backend = DeviceBackend(backend, collectives, control.rank)
             everyone = collectives.group(devices.replicas, topology.num_replicas)
+        else:
+            backend = WatchedBackend(backend)
         local.first = devices.replicas[0]
         exact = small = DeviceReducer(backend, local, everyone)
         if options.algorithm == "hierarchical":
@@ -59,7 +63,11 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
 
     compressed = exact
     if options.compression != "none" and topology.num_hosts > 1:
-        compressed = create_compressed_reducer(backend, topology, options.compression, exact, local.first if is_on_devices else "")
+        device = local.first if is_on_devices else ""
+        if isinstance(options.compression, PowerSGD):
+            compressed = LowRankReducer(options.compression, exact, device)
+        else:
+            compressed = create_compressed_reducer(backend, topology, options.compression, exact, device)
         compressed = compressed if collectives is None else AfterLocalSum(compressed, local)
     elif options.compression != "none" and control.rank == 0:
         message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."

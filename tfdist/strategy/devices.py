@@ -13,7 +13,7 @@ from tensorflow.python.eager import context
 
 from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus, short_name
 from tfdist.cluster.driver import expects_gpus
-from tfdist.cluster.launch import COLLECTIVES, local_slot
+from tfdist.cluster.launch import collective_ports, COLLECTIVES, local_slot
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
@@ -135,7 +135,10 @@ def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
 def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
     """Lets TensorFlow connect the processes, as `MultiWorkerMirroredStrategy` does; once, and before it has started."""
     here = context.context()
-    ports = control.all_gather_array(np.array([free_ports(len(hosts))]))
+    # The ranks have reached each other directly, but gRPC would follow `http_proxy`.
+    direct = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy"))
+    os.environ["no_grpc_proxy"] = ",".join(filter(None, [direct, *dict.fromkeys(host.strip("[]") for host in hosts)]))
+    ports = control.all_gather_array(np.array([collective_ports(os.environ, len(hosts)) or free_ports(len(hosts))]))
     # The first rank of a host chooses for all ranks there, so that no two choose the same port.
     chosen = [ports[hosts.index(host)][hosts[:rank].count(host)] for rank, host in enumerate(hosts)]
     cluster = tf.train.ClusterSpec({"worker": [f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True)]})

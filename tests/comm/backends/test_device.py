@@ -1,21 +1,28 @@
 """The device backend on CPUs, where TensorFlow's collectives are its own ring."""
 
 import os
+import socket
 import time
 from unittest import mock
 
 import keras
 import numpy as np
+import psutil
 import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.errors import refused
+from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tests.training import assert_equal_on_all_ranks, assert_same_training, dense, some_data, train
-from tfdist.cluster.launch import COLLECTIVES
+from tfdist._compat.variables import all_variables, copies
+from tfdist.cluster.launch import COLLECTIVE_PORT, collective_ports, COLLECTIVES
+from tfdist.comm.backends.device import watchdog
 from tfdist.comm.backends.device.backend import _padded_length, DeviceBackend
-from tfdist.comm.backends.device.collectives import TIMEOUT
-from tfdist.errors import RankMismatchError
+from tfdist.comm.backends.device.watchdog import start_watchdog, TIMEOUT
+from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.comm.reducers.low_rank import householder_basis
+from tfdist.errors import InvalidArgumentError, RankMismatchError
 
 
 def device_strategy(**options):
@@ -116,6 +123,90 @@ def test_a_collective_times_out():
     else:
         time.sleep(4)
     strategy.extended.group.barrier(lambda: "end together")
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_traced_collective_times_out_but_not_for_a_busy_rank_or_a_failed_step():
+    watchdog._POLL_S = 0.05
+    group = device_strategy().extended.group
+    shared = start_watchdog()
+    assert shared.timeout_s == 600
+    step = tf.function(lambda: group.all_reduce([[tf.ones([])]])[0], autograph=False)
+    step()
+    shared.timeout_s = 2
+    time.sleep(3 * group.rank)
+    assert float(step()) == 2
+    with pytest.raises(ZeroDivisionError):
+        shared.watch("failed", [], lambda: 1 / 0)
+    time.sleep(3)
+    assert float(step()) == 2
+    if group.rank == 0:
+        with pytest.raises(tf.errors.DeadlineExceededError, match=TIMEOUT):
+            tf.function(lambda: group._executor._backend.all_reduce([tf.ones([2])], "alone"), autograph=False)()
+    group.barrier(lambda: "end together")
+
+
+def hang_in_horovod():
+    watchdog._EXIT_AFTER_S = 1
+    group = device_strategy().extended.group
+    if group.rank == 0:
+        tf.function(lambda x: group._executor._backend.all_reduce([x], "alone"), autograph=False)(tf.ones([2]))
+    time.sleep(100)
+
+
+def test_a_collective_that_cannot_be_aborted_ends_the_job():
+    with pytest.raises(RanksFailed, match=f"(?s)Rank 0 exited with code 1.*{TIMEOUT}"):
+        run_on_ranks(hang_in_horovod, Layout(2, 1, "horovod"), 90, {TIMEOUT: "1"})
+
+
+def test_wrong_variables(monkeypatch):
+    monkeypatch.setenv(TIMEOUT, "-1")
+    with refused(InvalidArgumentError, **{TIMEOUT: "-1"}):
+        start_watchdog()
+    for port in ("0", "65535", "http"):
+        with refused(InvalidArgumentError, port=port):
+            collective_ports({COLLECTIVE_PORT: port}, 2)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_given_port_and_a_proxy():
+    with socket.create_server(("127.0.0.1", 0)) as proxy:  # it never answers
+        os.environ.update(grpc_proxy=f"http://127.0.0.1:{proxy.getsockname()[1]}", no_proxy="")
+        (port,) = free_ports(1)
+        os.environ[COLLECTIVE_PORT] = str(port)
+        with mock.patch(
+            "tfdist.strategy.devices.collective_ports", lambda environ, count: [*collective_ports(environ, 1), *free_ports(1)]
+        ):
+            group = device_strategy().extended.group  # the port after a free one may be taken
+        assert float(group.all_reduce([[tf.ones([])]])[0]) == 2
+    assert group.rank or port in [each.laddr.port for each in psutil.Process().net_connections() if each.status == "LISTEN"]
+
+
+@on_ranks(Layout(1, 2))
+def test_a_compiled_step_is_skipped_by_selection_as_by_a_condition():
+    (x, y), found = some_data(rows=40), []
+    x[14] = np.inf  # on the second replica
+    for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
+            optimizer = tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.AdamW(0.1), 8.0, 2, max_skipped_steps=3)
+            model.compile(optimizer, "mse", jit_compile=is_compiled)
+        model.fit(x, y, batch_size=8, shuffle=False, verbose=0)
+        found.append([[copy.numpy() for copy in copies(variable)] for variable in all_variables(model)])
+        with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps"):
+            model.fit(x * np.nan, y, batch_size=8, verbose=0)
+    for values, expected in zip(*found, strict=True):
+        np.testing.assert_allclose(values, expected * len(values), rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize("scale", [1e-25, 1, 1e25])
+def test_the_unrolled_qr(scale):
+    matrix = np.random.default_rng(0).normal(size=(9, 4))
+    np.testing.assert_allclose(householder_basis(tf.constant(scale * matrix, tf.float32)), np.linalg.qr(matrix)[0], atol=1e-5)
+    for dependent in (0 * matrix, matrix[:, [0, 0, 1, 1]], matrix[:4]):
+        basis = householder_basis(tf.constant(scale * dependent, tf.float32)).numpy()
+        np.testing.assert_allclose(basis.T @ basis, np.eye(4), atol=1e-5)
+    assert np.isnan(householder_basis(tf.constant([[np.inf], [1.0]]))).any()
 
 
 def test_padding_adds_an_eighth_at_most_and_has_few_lengths():

@@ -1,17 +1,22 @@
 """The low-rank all-reduce of PowerSGD."""
 
 import functools
+from collections.abc import Callable
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies
 from tfdist.compression.power_sgd import PowerSGD
+from tfdist.xla.scopes import is_compiled
+
+_MAX_UNROLLED_RANK = 8
 
 
 class LowRankReducer(BucketReducer):
-    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`.
+    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`; given a `device`, without waiting for the host.
 
     ```
     gradients of a bucket   matrices            others
@@ -22,8 +27,8 @@ class LowRankReducer(BucketReducer):
 
     is_low_rank = True
 
-    def __init__(self, settings: PowerSGD, exact: BucketReducer) -> None:
-        self._settings, self._exact = settings, exact
+    def __init__(self, settings: PowerSGD, exact: BucketReducer, device: str = "") -> None:
+        self._settings, self._exact, self._device = settings, exact, device
         self.start_step = settings.start_step
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
@@ -31,7 +36,7 @@ class LowRankReducer(BucketReducer):
         for index, copies in enumerate(values):
             shape = self._settings.matrix_shape(copies[0].shape)
             if shape is not None:
-                matrices[index] = _Matrix(self._settings, copies, shape, state.within(str(index)))
+                matrices[index] = _Matrix(self._settings, copies, shape, state.within(str(index)), self._device)
         if not matrices:
             return (yield from self._exact.steps(values))
         others = iter(sum_copies([copies for index, copies in enumerate(values) if index not in matrices]))
@@ -53,9 +58,10 @@ class _Matrix:
     ```
     """
 
-    def __init__(self, settings: PowerSGD, copies: Copies, shape: tuple[int, int], state: ReducerState) -> None:
+    def __init__(self, settings: PowerSGD, copies: Copies, shape: tuple[int, int], state: ReducerState, device: str) -> None:
         self._settings, self._copies, self._shape = settings, copies, shape
-        self._device = copies[0].device or "CPU:0"  # of a matrix on a GPU, only the messages leave it
+        self._is_on_device = bool(device)
+        self._device = device or copies[0].device or "CPU:0"  # of a matrix on a GPU, only the messages leave it
         self._variable = functools.partial(state.variable, device=self._device)
         self._residual: list[tf.Variable] = []
 
@@ -73,12 +79,12 @@ class _Matrix:
                 matrix, basis, sent = (variable.read_value() for variable in self._residual)
                 parts += [matrix, tf.matmul(basis, -sent, transpose_b=True)]
             self._matrix = tf.add_n(parts)
-            return self._matrix @ tf.linalg.qr(self._directions())[0]
+            return self._matrix @ self._orthogonalize(self._directions())
 
     def project_back(self, total: tf.Tensor) -> tf.Tensor:
         """M' P, given the sum of M Q."""
         with tf.device(self._device):
-            self._basis = tf.linalg.qr(total)[0]
+            self._basis = self._orthogonalize(total)
             self._own = tf.matmul(self._matrix, self._basis, transpose_a=True)
             return self._own
 
@@ -87,20 +93,45 @@ class _Matrix:
         with tf.device(self._device):
             is_finite = tf.reduce_all(tf.math.is_finite(product))
             # Infinity and NaN were sent as such: all ranks skip such a step, and it leaves no state.
-            tf.cond(is_finite, lambda: self._save_state(product), lambda: tf.zeros([]))
+            if self._is_on_device:
+                self._save_state(product, lambda new, old: tf.where(is_finite, new, old))
+            else:
+                tf.cond(is_finite, lambda: self._save_state(product, lambda new, old: new), lambda: tf.zeros([]))
             return tf.reshape(tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape)
 
-    def _save_state(self, product: tf.Tensor) -> tf.Tensor:
+    def _orthogonalize(self, matrix: tf.Tensor) -> tf.Tensor:
+        """TensorFlow's GPU kernel for QR runs on the host; XLA has its own."""
+        is_unrolled = self._is_on_device and not is_compiled() and self._settings.rank <= _MAX_UNROLLED_RANK
+        return householder_basis(tf.convert_to_tensor(matrix)) if is_unrolled else tf.linalg.qr(matrix)[0]
+
+    def _save_state(self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]) -> tf.Tensor:
         for variable, value in zip(self._residual, (self._matrix, self._basis, self._own), strict=False):
-            variable.assign(value)
+            variable.assign(choose(value, variable))
         if self._settings.warm_start:
             old = self._directions()
-            old.assign(tf.where(tf.reduce_any(product != 0), product, old))
+            old.assign(tf.where(tf.reduce_any(product != 0), choose(product, old), old))
         return tf.zeros([])
 
     def _directions(self) -> tf.Tensor:
         size = [self._shape[1], self._settings.rank]
         if self._settings.warm_start:
             return self._variable("directions", lambda: tf.random.stateless_normal(size, [0, 0]))
-        steps = self._variable("steps", lambda: tf.zeros([], tf.int32))
+        steps = self._variable("steps", lambda: tf.zeros([], tf.int32), device="CPU:0")
         return tf.random.stateless_normal(size, tf.stack([steps.assign_add(1), 0]))
+
+
+def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
+    """The Q of a tall matrix's QR decomposition. Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns."""
+    (rows, columns), normals = matrix.shape, []
+    for index in range(columns):
+        column = matrix[index:, index : index + 1]
+        column /= tf.maximum(tf.reduce_max(tf.abs(column)), np.finfo(np.float32).tiny)  # its squares could overflow
+        head, length = column[:1], tf.norm(column)
+        normal = tf.concat([tf.zeros([index, 1]), head + tf.where(head < 0, -length, length), column[1:]], 0)
+        normals.append(tf.math.divide_no_nan(normal, tf.norm(normal)))
+        matrix = _reflect(matrix, normals[-1])
+    return functools.reduce(_reflect, reversed(normals), tf.pad(np.eye(columns, dtype=np.float32), [[0, rows - columns], [0, 0]]))
+
+
+def _reflect(matrix: tf.Tensor, normal: tf.Tensor) -> tf.Tensor:
+    return matrix - normal * (2 * tf.reduce_sum(normal * matrix, 0))  # a GPU's matmul would round to TensorFloat-32

@@ -7,13 +7,16 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import optimizers_of
+from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.graph_state import distinct
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.state.placement import PER_RANK, set_placement
 from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
-from tfdist.sync.policies.packing import pack_weighted, unpack
+from tfdist.sync.policies.packing import pack, pack_weighted, unpack
+from tfdist.xla.scopes import outside_xla
 
 
 class PeriodicAveraging(WeightAveraging):
@@ -23,7 +26,9 @@ class PeriodicAveraging(WeightAveraging):
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        self._host_group = self._group.split(self._group.global_world.topology.groups) if sync.scope == "hosts" else None
+        hosts = self._group.global_world.topology.groups
+        self._host_group = self._group.split(hosts) if sync.scope == "hosts" else None
+        self._device_group = self._group.split_on_devices(hosts) if sync.scope == "hosts" else None
         self._is_local = self._is_traced_local = False
 
     @property
@@ -39,8 +44,21 @@ class PeriodicAveraging(WeightAveraging):
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         if self._host_group is None:
             return gradients
+        if self._device_group is not None:
+            share = self._share_of_host(self._host_group, samples)
+            with tf.device(self._group.device):
+                return unpack(self._runner.exchange_dense([pack(gradients) * share], self._device_group)[0], gradients)
         (total,) = self._runner.exchange_dense([pack_weighted(gradients, samples)], self._host_group)
         return unpack(total[:-1] / tf.maximum(total[-1], 1), gradients)
+
+    def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
+        """This rank's share of its host's samples. It is the step's barrier too: waiting here for a busy rank has no time-out."""
+        number = self._runner.context.step.num_reductions if self._runner.context.step else 0
+        with outside_xla(), tf.device("CPU:0"), distinct(number):
+            own = tf.cast(1 if samples is None else samples, tf.int64)
+            # With a variable in it, Horovod's operation is not folded into a constant.
+            counts = ranks.all_gather(tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}")
+            return tf.cast(own / tf.maximum(tf.reduce_sum(counts[::2]), 1), tf.float32)
 
     def begin_steps(self, model: keras.Model) -> None:
         super().begin_steps(model)

@@ -9,6 +9,7 @@ from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.device.collectives import Collectives
 from tfdist.comm.backends.p2p.backend import PlannedSubgroup
 from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.tensors import lengths_of
 
 _MIN_ROWS = 16
 _LENGTHS_PER_OCTAVE = 8
@@ -40,23 +41,20 @@ class DeviceBackend(Backend):
         return [tf.reshape(total, tf.shape(tensor)) for total, tensor in zip(totals, tensors, strict=True)]
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Floats and rows of bytes stay on the device. The rest are counts and indices, which TensorFlow needs on the host."""
+        """Floats and messages of one length stay on the device. The rest are counts and indices, which the host needs."""
+        lengths = lengths_of(tensor)
+        if lengths is not None and lengths.shape.rank == 0:
+            return tf.reshape(self._world.all_gather(tf.reshape(tensor, [-1]), name), [-1, *tensor.shape[1:]])
         if tensor.dtype.is_floating:
             sent = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
-            return tf.cast(self._all_gather_padded(sent, name), tensor.dtype)
-        width = tensor.shape[1] if tensor.dtype == tf.uint8 and tensor.shape.rank == 2 else None
-        if not width:
-            return self._host.all_gather(tensor, name)
-        words = -(-width // 4)  # few operations have GPU kernels for bytes
-        rows = tf.concat([tensor, tf.zeros([tf.shape(tensor)[0], 4 * words - width], tf.uint8)], 1)
-        gathered = self._all_gather_padded(tf.bitcast(tf.reshape(rows, [-1, words, 4]), tf.float32), name)
-        return tf.reshape(tf.bitcast(gathered, tf.uint8), [-1, 4 * words])[:, :width]
+            return tf.cast(self._all_gather_padded(sent, lengths, name), tensor.dtype)
+        return self._host.all_gather(tensor, name)
 
-    def _all_gather_padded(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+    def _all_gather_padded(self, tensor: tf.Tensor, lengths: tf.Tensor | None, name: str) -> tf.Tensor:
         """Pads to one of a few lengths: TensorFlow gathers equal shapes only, and keeps a record of each that it has seen."""
         shape = tf.shape(tensor, tf.int64)
         with tf.device("CPU:0"):
-            lengths = self._host.all_gather(shape[:1], name)
+            lengths = self._host.all_gather(shape[:1], name) if lengths is None else lengths
             rows = _padded_length(tf.reduce_max(lengths))
             missing, whole = (tf.concat([[count], shape[1:]], 0) for count in (rows - shape[0], rows * self.size))
             kept = tf.where(tf.reshape(tf.sequence_mask(lengths, rows), [-1]))[:, 0]

@@ -1,17 +1,15 @@
 """TensorFlow's collective operations on a group of devices: NCCL on GPUs, and its own ring on CPUs."""
 
 import itertools
-import os
 import zlib
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
-from tfdist.errors import InvalidArgumentError
+from tfdist.comm.backends.device.watchdog import start_watchdog
 from tfdist.xla.scopes import outside_xla
 
-TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
 _FIRST_GROUP_KEY = 2**20  # TensorFlow's own strategies count from 1
 _FIRST_LOCAL_KEY = 2**30
 _NUM_KEYS = 2**31 - 1
@@ -29,7 +27,7 @@ class Collectives:
     _keys = itertools.count(_FIRST_GROUP_KEY)  # process-wide, as TensorFlow's group keys are
 
     def __init__(self, devices: Sequence[str]) -> None:
-        self.devices, self.timeout_s = list(devices), _timeout_s()
+        self.devices, self.watchdog = list(devices), start_watchdog()
         self.tokens = {device: _token(device) for device in devices}
 
     def group(self, devices: Sequence[str], size: int, number: int = 0, count: int = 1) -> "CollectiveGroup":
@@ -66,23 +64,21 @@ class CollectiveGroup:
         return self._run(tf.raw_ops.CollectiveGatherV2, tensors, name)
 
     def _run(self, operation: Callable[..., tf.Tensor], tensors: Sequence[tf.Tensor], name: str, **options: str) -> list[tf.Tensor]:
-        results = []
+        def launch(device: str, tensor: tf.Tensor) -> tf.Tensor:
+            with tf.device(device):
+                return operation(
+                    input=tensor,
+                    group_size=self.size,
+                    group_key=self._key,
+                    instance_key=instance_key,
+                    ordering_token=[self._collectives.tokens[device].handle],
+                    communication_hint="nccl",  # CPUs ignore it
+                    **options,
+                )
+
         with outside_xla():
-            instance_key = _instance_key(f"{operation.__name__} {name}", tensors[0])
-            for device, tensor in zip(self.devices, tensors, strict=True):
-                with tf.device(device):
-                    result = operation(
-                        input=tensor,
-                        group_size=self.size,
-                        group_key=self._key,
-                        instance_key=instance_key,
-                        ordering_token=[self._collectives.tokens[device].handle],
-                        communication_hint="nccl",  # CPUs ignore it
-                        timeout_seconds=self._collectives.timeout_s,
-                        **options,
-                    )
-                results.append(result)
-        return results
+            instance_key, pairs = _instance_key(f"{operation.__name__} {name}", tensors[0]), zip(self.devices, tensors, strict=True)
+            return self._collectives.watchdog.watch(name, tensors, lambda: list(itertools.starmap(launch, pairs)))
 
 
 def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
@@ -98,11 +94,3 @@ def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
 def _token(device: str) -> tf.Variable:
     with tf.init_scope(), tf.device(device):
         return resource_variable_ops.ResourceVariable(0.0, trainable=False)
-
-
-def _timeout_s() -> float:
-    """None by default: TensorFlow would start a thread for each collective, which sleeps for that long."""
-    text = os.environ.get(TIMEOUT) or "0"
-    if not text.replace(".", "", 1).isdecimal():
-        raise InvalidArgumentError(f"{TIMEOUT} must be a number of seconds.", **{TIMEOUT: text})
-    return float(text)

@@ -1,0 +1,44 @@
+"""The all-reduce of a sparse gradient whose rows stay on the devices."""
+
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist.comm.gather import Gather
+from tfdist.comm.local_devices import LocalDevices
+from tfdist.comm.tensors import Copies, with_lengths
+
+
+def begin_sparse_all_reduce(
+    copies: Copies, local: LocalDevices, gather: Gather | None, *, merges: bool
+) -> Callable[[], tf.IndexedSlices]:
+    """Exchanges and merges the indices, and returns a function that does so with the rows; `gather` is None without peers.
+
+    The indices decide on all shapes, which the host has to know. So it works on them itself, during the backward pass.
+    """
+    with tf.device("CPU:0"):
+        indices, merge_own = _unique(tf.concat([copy.indices for copy in copies], 0), merges)
+        if gather is not None:
+            end = tf.constant([indices.dtype.min], indices.dtype)  # saves a message for the lengths
+            received = gather(tf.concat([indices, end], 0))
+            ends = tf.where(received == end)[:, 0]
+            lengths = ends - tf.pad(ends[:-1] + 1, [[1, 0]])
+            indices, merge_all = _unique(tf.gather(received, tf.where(received != end)[:, 0]), merges)
+
+    def finish() -> tf.IndexedSlices:
+        with tf.device(local.first):
+            rows = merge_own(local.concatenate([copy.values for copy in copies]))
+            if gather is not None:
+                rows = merge_all(gather(with_lengths(rows, lengths)))
+        return tf.IndexedSlices(rows, indices, copies[0].dense_shape)
+
+    return finish
+
+
+def _unique(indices: tf.Tensor, merges: bool) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
+    """The indices that remain, and a function that sums the rows of each."""
+    if not merges:
+        return indices, lambda rows: rows
+    unique, positions = tf.unique(indices)
+    count = tf.size(unique)
+    return unique, lambda rows: tf.math.unsorted_segment_sum(rows, positions, count)

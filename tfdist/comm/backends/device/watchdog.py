@@ -1,0 +1,115 @@
+"""The time-out of collectives between devices."""
+
+import faulthandler
+import functools
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from types import FrameType
+from typing import TypeVar
+
+import tensorflow as tf
+from tensorflow.python.eager import context
+
+from tfdist.comm.tensors import host_variable
+from tfdist.errors import InvalidArgumentError
+from tfdist.xla.scopes import outside_xla
+
+_log = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
+
+TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
+_DEFAULT_TIMEOUT_S = 600  # as PyTorch's for NCCL
+_EXIT_AFTER_S = 30.0
+_POLL_S = 0.5
+_STDERR = 2
+
+
+class Watchdog:
+    """A thread that aborts a collective which does not finish; TensorFlow's own time-out starts a thread for each call.
+
+    The graph notes in host variables that a collective's inputs are ready, and that it has finished. Only control edges lead to
+    these notes, and no device waits for them. A rank waits for a busy peer in the barrier, before the first note.
+    """
+
+    def __init__(self) -> None:
+        self.timeout_s = 0.0
+        self._numbers: dict[str, int] = {}  # of the collectives' names, from 1
+        self._started, self._pending = host_variable(0, tf.int64), host_variable(0, tf.int64)
+        self._eager_threads: set[int] = set()
+        threading.Thread(target=self._run, daemon=True, name="tfdist-collective-watchdog").start()
+
+    def watch(self, name: str, inputs: Sequence[tf.Tensor], collective: Callable[[], _Result]) -> _Result:
+        """Runs or traces a collective under the time-out."""
+        if not self.timeout_s:
+            return collective()
+        _note(tf.raw_ops.AssignAddVariableOp, self._started, 1, inputs)
+        _note(tf.raw_ops.AssignVariableOp, self._pending, self._numbers.setdefault(name, len(self._numbers) + 1), inputs)
+        if tf.executing_eagerly():
+            self._eager_threads.add(threading.get_ident())
+        try:
+            result = collective()
+        finally:
+            self._eager_threads.discard(threading.get_ident())
+        _note(tf.raw_ops.AssignVariableOp, self._pending, 0, tf.nest.flatten(result))
+        return result
+
+    def _calls(self) -> set[FrameType]:
+        """The calls into TensorFlow that are running. A step that has failed may leave its note, but not its call."""
+        frames = sys._current_frames().items()
+        return {frame for thread, frame in frames if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"}
+
+    def _progress(self) -> tuple[int, int]:
+        with tf.device("CPU:0"):
+            return int(self._started.numpy()), int(self._pending.numpy())
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(_POLL_S)
+            if self._calls():
+                self._follow(self._progress())
+
+    def _follow(self, progress: tuple[int, int]) -> None:
+        """Returns once the pending collective, if there is one, has finished or was aborted."""
+        start_s, number = time.monotonic(), progress[1]
+        time.sleep(_POLL_S)  # before it holds any frame, whose tensors would outlive their step
+        calls = self._calls()
+        while number and calls & self._calls() and self._progress() == progress:
+            if 0 < self.timeout_s < time.monotonic() - start_s:
+                self._abort(list(self._numbers)[number - 1], calls)
+            time.sleep(_POLL_S)
+
+    def _abort(self, name: str, calls: set[FrameType]) -> None:
+        message = (
+            f"The collective {name} has not finished within {self.timeout_s:g} s: a rank, a GPU or the network hangs. Look at the "
+            f"output of the other ranks, with NCCL_DEBUG=INFO; if it is only slow, raise {TIMEOUT}, or set it to 0."
+        )
+        _log.error("%s", message)
+        # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer does not need the interpreter's lock.
+        faulthandler.dump_traceback_later(_EXIT_AFTER_S, exit=True, file=_STDERR)
+        context.context().abort_collective_ops(tf.errors.DEADLINE_EXCEEDED, message)
+        while calls & self._calls():
+            time.sleep(_POLL_S)
+        faulthandler.cancel_dump_traceback_later()
+
+
+_shared = functools.cache(Watchdog)
+
+
+def start_watchdog() -> Watchdog:
+    """The one watchdog of this process, with the time-out that the environment gives."""
+    text = os.environ.get(TIMEOUT) or str(_DEFAULT_TIMEOUT_S)
+    if not text.replace(".", "", 1).isdecimal():
+        raise InvalidArgumentError(f"{TIMEOUT} must be a number of seconds, or 0 for no limit.", **{TIMEOUT: text})
+    _shared().timeout_s = float(text)
+    return _shared()
+
+
+def _note(assign: Callable[..., object], variable: tf.Variable, value: int, after: Sequence[tf.Tensor]) -> None:
+    with outside_xla(), tf.device("CPU:0"):
+        constant = tf.constant(value, tf.int64)
+        with tf.control_dependencies(list(after)):
+            assign(resource=variable.handle, value=constant)

@@ -1,0 +1,52 @@
+"""Puts the device collectives of another library, Horovod, under the watchdog."""
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist.comm.backends.backend import Backend
+from tfdist.comm.backends.device.watchdog import start_watchdog, Watchdog
+from tfdist.comm.backends.subgroup import Subgroup
+
+
+class WatchedBackend(Backend):
+    """A backend without a transport, with a time-out."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._watchdog = backend, start_watchdog()
+        self.name, self.members, self.in_order = backend.name, backend.members, backend.in_order
+        self.has_subgroups, self.has_gpu_kernels = backend.has_subgroups, backend.has_gpu_kernels
+
+    @property
+    def size(self) -> int:  # type: ignore[override]
+        return self._backend.size
+
+    @property
+    def host(self) -> Backend:
+        return self._backend
+
+    def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
+        return self._watchdog.watch(name, tensors, lambda: self._backend.all_reduce(tensors, name))
+
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return self._watchdog.watch(name, [tensor], lambda: self._backend.all_gather(tensor, name))
+
+    def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
+        return _WatchedSubgroup(self._backend.group(groups), self._watchdog)
+
+
+class _WatchedSubgroup(Subgroup):
+    def __init__(self, group: Subgroup, watchdog: Watchdog) -> None:
+        self._group, self._watchdog, self.size, self.rank = group, watchdog, group.size, group.rank
+
+    def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return self._watchdog.watch(name, [tensor], lambda: self._group.reduce_scatter(tensor, name))
+
+    def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return self._watchdog.watch(name, [tensor], lambda: self._group.all_reduce(tensor, name))
+
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return self._watchdog.watch(name, [tensor], lambda: self._group.all_gather(tensor, name))
+
+    def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return self._watchdog.watch(name, [tensor], lambda: self._group.all_to_all(tensor, name))
