@@ -1,8 +1,10 @@
 """Code in README and docs runs."""
 
+import json
 import pathlib
 import re
 import shlex
+import statistics
 
 import keras
 import pytest
@@ -15,7 +17,7 @@ from tfdist.cli.app import app
 ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
-# What a page says that its script learns, less a point.
+# What a page says that its first script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
 BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
 
@@ -31,9 +33,8 @@ def test_block_runs(page, block, tmp_path, monkeypatch):
         exec(compile(block, page, "exec"), names)
     finally:
         tf.distribute.experimental_set_strategy(None)
-    history = getattr(names.get("model"), "history", None)
-    if page in ACCURACY and history is not None:
-        assert history.history["val_accuracy"][-1] > ACCURACY[page]
+    if page in ACCURACY and block == next(first for name, first in BLOCKS if name == page):
+        assert names["model"].history.history["val_accuracy"][-1] > ACCURACY[page]
 
 
 @pytest.mark.parametrize("page", TASKS, ids=lambda page: page.name)
@@ -46,8 +47,15 @@ def test_a_task_begins_with_a_script_and_has_a_picture(page):
 
 def test_links_between_pages_lead_somewhere():
     for page in [*PAGES, ROOT / "CONTRIBUTING.md"]:
-        for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text()):
-            assert (page.parent / target).exists(), f"{page.name} -> {target}"
+        for path, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]+))?\)", page.read_text()):
+            target = page.parent / path if path else page
+            assert target.exists(), f"{page.name} -> {path}"
+            assert not anchor or anchor in anchors(target), f"{page.name} -> {path}#{anchor}"
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 def commands(beginning):
@@ -88,15 +96,30 @@ def test_each_benchmark_has_its_place_and_its_results():
     assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
 
 
+def stored(benchmark):
+    return json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())
+
+
+def test_the_component_tables_have_the_stored_results():
+    small, layouts = stored("small_steps")["medians_ms"], stored("allreduce")["medians_s"]
+    times_ms = [[small[side], *(1000 * layout[side] for layout in layouts.values())] for side in layouts["one host"]]
+    rows = [[f"{ms:.0f}" if ms >= 100 else f"{ms:#.3g}" for ms in row] for row in times_ms]
+    times_s = {name.lower(): statistics.median(side["times_s"]) for name, side in stored("compression")["sides"].items()}
+    rows.append([f"{times_s[name]:.2f}" for name in ("none", "fp16", "int8", "dgc", "powersgd")])
+    rates = stored("pipeline")["medians"]
+    rows.append([f"{rates[name]:,.0f}" for name in ("one device", "spectrain", "stale", "stash", "gpipe", "1f1b")])
+    page = (ROOT / "docs" / "benchmarks.md").read_text()
+    assert not [row for row in rows if f"| {' | '.join(row)} |" not in page]
+
+
 def test_each_paper_is_named_where_its_rule_is():
-    rows = re.findall(r"^\| (.*) \| .* \| \[.*\]\(\.\./(.*)\) \|$", (ROOT / "docs" / "paper_to_code.md").read_text(), re.MULTILINE)
+    papers = re.findall(r"^- (.*?): (.*)", (ROOT / "docs" / "algorithms.md").read_text(), re.MULTILINE)
+    rows = [(paper, file) for paper, links in papers for file in re.findall(r"\]\(\.\./(.*?)\)", links)]
     assert len(rows) > 25
-    paper = ""
-    for named, file in rows:
-        paper = paper if named.startswith("the same") else named
+    for paper, file in rows:
         text = (ROOT / file).read_text()
         number = re.search(r"arXiv ([\d.]+)", paper)
-        assert (number.group(1) if number else paper.split(",")[0].split(" ")[0]) in " ".join(text.split()), f"{named}: {file}"
+        assert (number.group(1) if number else paper.split(",")[0].split(" ")[0]) in " ".join(text.split()), f"{paper}: {file}"
 
 
 @pytest.mark.parametrize("module", ["callbacks", "optimizers", "pipeline", "sync"])
