@@ -10,7 +10,6 @@ from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies
 from tfdist.compression.power_sgd import PowerSGD
-from tfdist.xla.scopes import is_compiled
 
 _MAX_UNROLLED_RANK = 8
 
@@ -100,8 +99,8 @@ class _Matrix:
             return tf.reshape(tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape)
 
     def _orthogonalize(self, matrix: tf.Tensor) -> tf.Tensor:
-        """TensorFlow's GPU kernel for QR runs on the host; XLA has its own."""
-        is_unrolled = self._is_on_device and not is_compiled() and self._settings.rank <= _MAX_UNROLLED_RANK
+        """TensorFlow's GPU kernel for QR runs on the host."""
+        is_unrolled = self._is_on_device and self._settings.rank <= _MAX_UNROLLED_RANK
         return householder_basis(tf.convert_to_tensor(matrix)) if is_unrolled else tf.linalg.qr(matrix)[0]
 
     def _save_state(self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]) -> tf.Tensor:
