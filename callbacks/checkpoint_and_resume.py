@@ -76,7 +76,7 @@ class CheckpointAndResume(ControlCallback):
 
     Limits:
         Random numbers that do not come from a `SeedGenerator` of the model, such as those of `tf.random` and of Keras 2's dropout,
-        differ after resuming. docs/guides/resume.md lists everything that a checkpoint does not hold.
+        differ after resuming. docs/guides/checkpointing.md lists everything that a checkpoint does not hold.
     """
 
     def __init__(

@@ -32,4 +32,4 @@ def test_an_error_is_a_built_in_one_with_facts(name):
     assert isinstance(error, errors.TfdistError)
     assert any(base.__module__ == "builtins" and base not in Exception.__mro__ for base in type(error).__mro__)
     assert (str(error), error.received) == ("It is wrong. Received: steps=0, name='a'.", {"steps": 0, "name": "a"})
-    assert f"`{name}`" in (ROOT / "docs" / "what_goes_wrong.md").read_text()
+    assert f"`{name}`" in (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()

@@ -99,7 +99,7 @@ def _network(facts: Facts) -> Iterator[Finding]:
             yield Finding("failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them")
     if 8e-6 * found["bytes_per_s"] < _SLOW_MBIT:
         what = f"The bandwidth between the hosts is {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
-        yield Finding("note", what, 'HierarchicalStrategy(compression="bf16"), or optimizers.DGC: docs/guides/slow_link.md')
+        yield Finding("note", what, 'HierarchicalStrategy(compression="bf16"), or optimizers.DGC: docs/guides/slow_networks.md')
 
 
 def _limits(facts: Facts) -> Iterator[Finding]:
