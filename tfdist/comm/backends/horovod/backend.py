@@ -148,8 +148,9 @@ def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]
         )
     local_size = int(os.environ.get("HOROVOD_LOCAL_SIZE", "1"))
     _set_defaults(local_size)
-    if not hvd.is_initialized() and local_size > 1:
-        # Hierarchical all-reduce adds process sets later, which Horovod must be told now.
+    if not hvd.is_initialized() and local_size > 1 and os.environ.get("HOROVOD_SIZE") != "2":
+        # Hierarchical all-reduce adds process sets later, which Horovod must be told now. They cost a message in each cycle, and
+        # two ranks have no subset to add.
         os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
     hvd.init()
     control, for_tensors = create_control_planes(hvd)
@@ -187,6 +188,8 @@ def _set_defaults(local_size: int) -> None:
     if not tf.config.list_physical_devices("GPU"):
         # Buckets are already packed, and fusion would copy them twice more while the network idles.
         os.environ.setdefault("HOROVOD_FUSION_THRESHOLD", "0")
+        # Without spare cores its loop competes with the model: idle, it takes a third of a core at 1 ms, and a seventh at 3 ms.
+        os.environ.setdefault("HOROVOD_CYCLE_TIME", "3")
 
 
 def own_name_resolves() -> bool:
