@@ -80,7 +80,7 @@ TWO_HOSTS = {"hosts": ("a", "b")}
             "could not all-reduce on a, b: x.*-H a,b -m tfdist.cli.probe",
         ),
         (trials(answer("Open MPI v5.0.11", right=False)), "failure", "mpirun gives a wrong result.*mpi4py"),
-        ({"devices": ("GPU:0",)}, "warning", "without NCCL.*HOROVOD_GPU_OPERATIONS=NCCL pip install"),
+        ({"devices": ("GPU:0",)}, "warning", "without NCCL.*export HOROVOD_GPU_OPERATIONS=NCCL; pip install"),
         ({"expects_gpus": True, "devices": ("CPU:0",)}, "failure", "driver has GPUs.*gpu"),
         ({"name_resolves": False}, "failure", "address, which Gloo.*/etc/hosts"),
         ({"shared_bytes": 64 * 2**20}, "warning", "/dev/shm has 64 MiB.*--shm-size"),

@@ -45,7 +45,9 @@ def _versions(facts: Facts) -> Iterator[Finding]:
 
 def _backends(facts: Facts) -> Iterator[Finding]:
     tried = {trial.launcher: trial for trial in facts.trials}
-    for launcher, (_, _, package, install) in LAUNCHERS.items():
+    for launcher, (_, _, package, command) in LAUNCHERS.items():
+        needs_nccl = package == "horovod" and any("GPU" in device for device in facts.devices)
+        install = f"export HOROVOD_GPU_OPERATIONS=NCCL; {command}" if needs_nccl else command  # a prefix would not reach `$(...)`
         if launcher in tried:
             yield from _trial(tried[launcher], facts, install)
         elif install and facts.has(package):
@@ -67,7 +69,7 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
         yield Finding("failure", f"The all-reduce under {trial.launcher} gives a wrong result.", install)
     elif facts.devices and "GPU" in facts.devices[0] and trial.found["sums_by"] == "Gloo":
         what = "Horovod was built without NCCL: GPU gradients are copied through host memory."
-        yield Finding("warning", what, f"HOROVOD_GPU_OPERATIONS=NCCL {install}")
+        yield Finding("warning", what, install)
 
 
 def _machine(facts: Facts) -> Iterator[Finding]:
