@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import tensorflow as tf
 from keras.src.backend.tensorflow import trainer
+from keras.src.trainers.data_adapters.array_data_adapter import ArrayDataAdapter
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
 from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.batch_order import BatchOrder
+from tfdist.data.datasets.dataset import RankDataset
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -28,7 +30,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self.iterator: object = None  # of the dataset, from the first step on
         self._first = self._last = 0
         self._start: TrainingPosition | None = None
-        self._order = BatchOrder()
+        self._order, self._is_reading = BatchOrder(), False
         if getattr(self._distributed_dataset, "is_per_rank", False):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             self.data_adapter._dataset = self._distributed_dataset
@@ -79,8 +81,16 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         runner_of(model.distribute_strategy).recovery.wrap_steps(model)
         model.train_function(iter([self._distributed_dataset.first_batch()]))
 
+    def _get_iterator(self) -> Iterable[object]:
+        """Keras creates an iterator at the end of an epoch too, and replaces it unread. For arrays that changes no order."""
+        is_unread, self._is_reading = self._is_reading and self.steps_per_epoch is None, True
+        if is_unread and isinstance(self.data_adapter, ArrayDataAdapter) and isinstance(self._distributed_dataset, RankDataset):
+            self._distributed_dataset.iterators_made += 1  # checkpoints count it
+            return ()
+        return super()._get_iterator()
+
     def _enumerate_iterator(self) -> Iterator[tuple[int, int, object]]:
-        call = current_call()
+        call, self._is_reading = current_call(), False
         if call is not None:
             runner_of(call.model.distribute_strategy).recovery.wrap_steps(call.model)
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:

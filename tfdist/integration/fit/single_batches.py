@@ -1,0 +1,48 @@
+"""Gives Keras 3's `train_on_batch`, `test_on_batch` and `predict_on_batch` traces of their own."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+from tfdist._compat.calls import current_call, passes_whole_batch
+from tfdist._compat.keras_version import keras
+from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import group_of, is_ours
+
+
+class _StepFunctions:
+    """Stands for the step function of shards, and calls another one for whole batches."""
+
+    def __init__(self, of_shards: Callable[..., object], of_batches: Callable[..., object]) -> None:
+        self._of_shards, self._of_batches = of_shards, of_batches
+
+    def __call__(self, *args: object) -> object:
+        return (self._of_batches if passes_whole_batch(current_call()) else self._of_shards)(*args)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_of_shards"), name)
+
+
+@patch("Keras 3 uses one trace for a whole batch, which the step has to shard, and for a dataset's shard of the same shape.")
+def patch_single_batches(patch: Patch) -> None:
+    """Has Keras create each step function twice; only what is called is traced."""
+    for name in ("train_function", "test_function", "predict_function"):
+        patch.set(keras.Model, f"make_{name}", _making_two(name))
+
+
+def _making_two(name: str) -> Callable[..., object]:
+    make = getattr(keras.Model, f"make_{name}")
+
+    @functools.wraps(make)
+    def make_function(self: keras.Model, force: bool = False) -> object:
+        strategy, exists = self.distribute_strategy, getattr(self, name) is not None and not force
+        if exists or not is_ours(strategy) or not group_of(strategy).global_world.has_other_replicas:
+            return make(self, force)
+        make(self, True)
+        of_shards = getattr(self, name)
+        make(self, True)
+        setattr(self, name, _StepFunctions(of_shards, getattr(self, name)))
+        return None
+
+    return make_function
