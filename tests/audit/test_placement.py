@@ -33,6 +33,7 @@ def audit_all():
                 sys.stdout.write(f"audit {name:16}{step:14}{counts}\n")
                 if len(audit.waits) > (limit := PROGRAMS[name].waits[not is_alone]):
                     audit.faults.append(f"more than {limit} waits")
+                audit.faults += [f"the backward pass waits for {wait}" for wait in audit.early_waits]
                 sys.stdout.write("".join(f"audit     FAULT {fault}\n" for fault in dict.fromkeys(audit.faults)))
                 if wanted:
                     sys.stdout.write("".join(f"audit     waits for {wait}\n" for wait in sorted(audit.waits)))
@@ -41,6 +42,7 @@ def audit_all():
 def assert_on_devices(name, waits, **options):
     audit = run_and_audit(name, **options)
     assert not audit.faults, (name, audit.faults)
+    assert not audit.early_waits, (name, audit.early_waits)
     assert waits is None or len(audit.waits) == waits, (name, audit.waits)
 
 

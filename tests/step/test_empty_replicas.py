@@ -1,5 +1,7 @@
 """A last batch of one sample leaves a replica without any: some of oneDNN's kernels, the default on Intel's CPUs, fail on that."""
 
+from unittest import mock
+
 import keras
 import numpy as np
 import tensorflow as tf
@@ -8,6 +10,7 @@ from keras import layers
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import once
+from tfdist.integration import tensorflow_settings
 
 
 def train(strategy, **compiled):
@@ -32,3 +35,21 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
     for compiled in ({}, {"run_eagerly": True}):
         for found, other in zip(train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True):
             np.testing.assert_allclose(found, other, atol=1e-5)
+
+
+@on_ranks(Layout(1, 2))
+def test_only_what_may_be_empty_is_padded():
+    class Probe(layers.Layer):
+        def call(self, x):
+            if tensorflow_settings.in_replica():
+                note(*map(tensorflow_settings._may_be_empty, (2 * x, tf.boolean_mask(x, x[:, 0] > 0))))
+            return x
+
+    note = mock.Mock()
+    with tfdist.HierarchicalStrategy().scope():
+        model = keras.Sequential([keras.Input((2,)), Probe(), layers.Dense(1)])
+        model.compile("sgd", "mse")
+    note.reset_mock()
+    model.fit(np.ones((1, 2)), np.ones((1, 1)), batch_size=2, verbose=0)
+    is_static = keras.__version__ >= "3"  # Keras 2 reads the batch within the graph
+    assert {call.args for call in note.call_args_list} == {(not is_static, True), (True, True)}

@@ -172,7 +172,7 @@ def test_auto_repeats_only_the_first_step():
         return "compiled"
 
     def results(*batches):
-        call = jit_compile.with_fallback(step, lambda: lambda batch: "uncompiled", lambda reason: None)
+        call = jit_compile.with_fallback(step, lambda: lambda batch: "uncompiled", mock.Mock())
         return [jit_compile._call_with("auto", call, batch) for batch in batches]
 
     assert results(1, 0) == ["uncompiled"] * 2

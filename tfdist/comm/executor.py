@@ -197,8 +197,8 @@ class Executor:
         sums: list[Copies] = [[] for _ in buckets]
         replies: dict[int, object] = {}
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
-        gate = []  # precedes the first bucket, whose preparation may start to send
-        if not tf.executing_eagerly():
+        gate = []  # precedes the first bucket, whose preparation may start to send if it is on the host
+        if not tf.executing_eagerly() and self._backend is self._backend.host:
             with outside_xla():
                 gate = [self._graph_barrier("reduce"), *([self._read_token()] if self._backend.in_order else [])]
         waiting, active = list(range(len(buckets))), list[int]()

@@ -28,6 +28,8 @@ from tfdist.xla.scopes import Outside, outside_xla
 _Batch = TypeVar("_Batch")
 Purpose = Callable[[], str]
 """Says what a rank is about to do, for the consistency check of a barrier."""
+EVEN = 2**62
+"""The bit of a batch's fingerprint that says that all replicas have equally many of its samples."""
 
 
 class ProcessGroup:
@@ -108,13 +110,29 @@ class ProcessGroup:
         """A barrier that returns the largest of the ranks' integers."""
         return self._executor.barrier(lambda: purpose, value, maximum=True)
 
-    def step_barrier(self, purpose: Purpose, samples: tf.Tensor) -> tf.Tensor:
-        """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size."""
+    def step_barrier(self, purpose: Purpose, samples: tf.Tensor, *, is_last_read: bool) -> tf.Tensor:
+        """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size.
+
+        If the step's batch `is_last_read` and `EVEN`, that size is known before the barrier ends, and a GPU computes meanwhile.
+        """
         with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
-            return self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0))
+            total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
+            if not (is_last_read and self.device) or tf.executing_eagerly():
+                return total
+            is_even, expected = fingerprint >= EVEN, samples * self.active_world.size
+            message = 'All ranks must read batches of one size; to allow others, use check_input="off". Expected and received:'
+            tf.raw_ops.Assert(condition=~is_even | (total == expected), data=[message, expected, total])
+            return tf.cond(is_even, lambda: expected, lambda: total)  # waits only for what the branch that is taken needs
+
+    def forget_evenness(self) -> None:
+        """Makes a step on the batch that was read last wait for its barrier."""
+        if self.device:
+            with tf.device("CPU:0"):
+                fingerprint = self._fingerprint.read_value()
+                self.record_fingerprint(tf.where(fingerprint >= EVEN, fingerprint - EVEN, fingerprint))
 
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
         """The same after local steps; returns this rank's share of their samples."""
@@ -127,7 +145,7 @@ class ProcessGroup:
 
     @property
     def last_fingerprint(self) -> int:
-        return abs(int(self._fingerprint.numpy()))
+        return abs(int(self._fingerprint.numpy())) % EVEN
 
     def mismatch_in(self, message: str) -> RankMismatchError | None:
         """The error behind a message of TensorFlow, which passes on only the text of what a barrier raises."""

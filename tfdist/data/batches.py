@@ -82,6 +82,18 @@ def count_samples(batch: object) -> tf.Tensor:
     return None
 
 
+def is_nonempty(batch: object) -> bool:
+    """Whether the static shapes show that `count_samples` is above 0."""
+    batched = (each for each in tf.nest.flatten(batch) if _has_batch_axis(each) or isinstance(each, tf.SparseTensor))
+    return bool(next((each.shape[0] for each in batched), 0))
+
+
+def divides_evenly(batch: object, num_replicas: int) -> tf.Tensor:
+    """Whether all replicas get equally many samples of each component."""
+    counts = [count for count in map(count_samples, tf.nest.flatten(batch)) if count is not None]
+    return tf.reduce_all(tf.stack(counts or [0]) % num_replicas == 0)
+
+
 def _has_batch_axis(component: tf.Tensor) -> bool:
     return isinstance(component, tf.Tensor | tf.RaggedTensor) and component.shape.rank != 0
 

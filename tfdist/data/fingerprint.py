@@ -4,11 +4,12 @@ from typing import Literal
 
 import tensorflow as tf
 
+from tfdist.comm.process_group import EVEN
 from tfdist.data.diagnosis import NUMBER_BITS
 
 _SAMPLE_BYTES = 4096
 _NUMBER = 2**NUMBER_BITS - 1
-_NOT_NUMBER = 2**63 - 1 - _NUMBER
+_NOT_NUMBER = EVEN - 1 - _NUMBER
 _ABOVE_FOLDER = r"^/([^/\x00]*/)*([^/\x00]*/)"
 _FOLDER = r"^/([^/\x00]*/)*"
 
@@ -51,8 +52,13 @@ def joined(fingerprints: list[tf.Tensor]) -> tf.Tensor:
     return _hash([tf.stack(fingerprints)])
 
 
+def with_evenness(fingerprint: tf.Tensor, is_even: tf.Tensor) -> tf.Tensor:
+    """Sets or clears the bit `EVEN`, which becomes the highest."""
+    return fingerprint % EVEN + tf.cast(is_even, tf.int64) * EVEN
+
+
 def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
-    """Puts the number of a batch into the low bits of a fingerprint; the result is positive."""
+    """Puts the number of a batch into the low bits of a fingerprint; the result is positive, and not `EVEN`."""
     number = tf.bitwise.bitwise_and(tf.cast(number, tf.int64), _NUMBER)
     return tf.bitwise.bitwise_or(tf.bitwise.bitwise_and(fingerprint, _NOT_NUMBER), number)
 
@@ -60,7 +66,7 @@ def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
 def accumulate(before: tf.Tensor, of_batch: tf.Tensor, shards: tuple[object, ...], check: str) -> tuple[tf.Tensor, object]:
     """A step of `scan`: returns the fingerprint of all that was read so far, and an element of "fingerprinted shards"."""
     number = tf.bitwise.bitwise_and(before, _NUMBER) + 1
-    running = numbered(joined([before, of_batch]), number)
+    running = numbered(joined([before, of_batch]), number) + tf.bitwise.bitwise_and(of_batch, EVEN)
     running = tf.zeros_like(running) if check == "off" else running
     compared = tf.where(number == 1, running, 0) if check == "first" else running
     return running, (compared, shards if len(shards) > 1 else shards[0])

@@ -8,6 +8,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.cluster.world import World
+from tfdist.comm.process_group import EVEN
 from tfdist.data.batches import shard_bounds
 from tfdist.errors import UnsupportedError
 
@@ -49,7 +50,8 @@ class ShardReader:
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
-        return {FINGERPRINT_KEY: np.array([_fingerprint([index, count, self._origin], compared)]), SHARDS_KEY: shards}
+        fingerprint = _fingerprint([index, count, self._origin], compared) % EVEN + (count % world.num_replicas == 0) * EVEN
+        return {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards}
 
     def probe(self) -> None:
         """Reads one sample twice: if it is not augmented at random, whole samples are compared from now on, not only labels."""

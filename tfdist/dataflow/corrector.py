@@ -44,6 +44,7 @@ class Corrector:
         self.replica, self.sources = replica, Sources(lambda: replica.has_read_sizes)
         self.conversions = Conversions(replica)
         self._analysis = Analysis(self.sources, replica.warn, self.conversions)
+        self._quiet = Analysis(self.sources, lambda reason: None)
         self._graph = tf.compat.v1.get_default_graph()
 
     def convert(self, tensor: tf.Tensor, conversion: Callable[[Value], _Result]) -> _Result:
@@ -87,6 +88,13 @@ class Corrector:
         """The dependence of a tensor as it is, without rebuilding or refusing it."""
         with using(None):
             return self._analysis.peek(tensor) or Dependence(Form.SAMPLES if tensor.shape.rank != 0 else Form.PARTIAL)
+
+    def has_all_samples(self, tensor: tf.Tensor) -> bool:
+        """Whether its first axis is known to hold the whole shard. Unlike `peek`, this does not analyze the graph anew."""
+        with using(None), contextlib.suppress(CannotConvertError, UnsupportedStepError):
+            found = self._quiet.resolve(tensor).dependence
+            return found.form is Form.SAMPLES and found.axis == 0 and found.is_regular and found.is_certain and not found.doubt
+        return False
 
     def as_degree(self, value: Value, degree: int) -> Value:
         """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that of one process."""

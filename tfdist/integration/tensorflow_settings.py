@@ -21,7 +21,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import patch_checkpoint_saving
 from tfdist.state.random_states import random_state, set_random_state
-from tfdist.step.replicas import in_replica
+from tfdist.step.replicas import corrector, in_replica, step_context
 
 
 def prepare_tensorflow(processes: int) -> None:
@@ -76,9 +76,17 @@ def patch_onednn_ops(patch: Patch) -> None:
         patch.set(gen_nn_ops, name, functools.partial(_with_padding, getattr(gen_nn_ops, name)))
 
 
+def _may_be_empty(tensor: tf.Tensor) -> bool:
+    """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has hidden the batch size."""
+    context, current = step_context(), corrector()
+    if tensor.shape[0] is not None or current is None or context.step is None or not context.step.are_nonempty[context.replica]:
+        return not tensor.shape[0]
+    return not current.has_all_samples(tf.convert_to_tensor(tensor))
+
+
 def _with_padding(op: Callable[..., tf.Tensor], input: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
     """Pads an empty batch with one sample of zeros, and drops its result. Other batches are not copied."""
-    if not (in_replica() and tf.is_tensor(input) and input.shape.rank) or input.shape[0] or "GPU" in input.device:
+    if not (in_replica() and tf.is_tensor(input) and input.shape.rank) or "GPU" in input.device or not _may_be_empty(input):
         return op(input, *args, **kwargs)
     count, others = tf.shape(input)[0], input.shape.rank - 1
     padded = tf.pad(input, tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * others))

@@ -31,10 +31,10 @@ class BatchShard(int):
     has_samples: bool | tf.Tensor
 
     @classmethod
-    def create(cls, replicas: int, samples: tf.Tensor, total: tf.Tensor) -> BatchShard:
+    def create(cls, replicas: int, samples: tf.Tensor, total: tf.Tensor, is_nonempty: bool) -> BatchShard:
         shard = cls.of_share(replicas, tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)))
         label(shard.share, Dependence(degree=1))
-        shard.has_samples = bool(tf.get_static_value(samples)) or shard.has_samples
+        shard.has_samples = is_nonempty or shard.has_samples
         return shard
 
     @classmethod

@@ -11,7 +11,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.calls import current_call, mentions_replicas, passes_whole_batch
+from tfdist._compat.calls import current_call, is_running, mentions_replicas, passes_whole_batch
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
@@ -21,7 +21,7 @@ from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
-from tfdist.data.batches import count_samples, take_shard
+from tfdist.data.batches import count_samples, is_nonempty, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
@@ -123,6 +123,7 @@ class StepRunner:
             if not group.is_isolated:
                 self.sync.before_synchronous_step()
             shards = self._shard(batch)
+            step.are_nonempty = [is_nonempty(each) for each in self._of_replicas((shards, kwargs))]
             results = self._compiled(step, run_phases, jit) if jit and not tf.executing_eagerly() else run_phases()
             if group.is_isolated:
                 self.sync.record_written(list(step.written.values()))
@@ -167,17 +168,21 @@ class StepRunner:
     def _count_samples(self, step: Step, batch: Batch, kwargs: Keywords) -> None:
         """Learns each local replica's share of the global batch."""
         world = self.group.active_world
-        counts = [count_samples(distribute_utils.select_replica(i, (batch, kwargs))) for i in range(world.num_local)]
+        counts = list(map(count_samples, self._of_replicas((batch, kwargs))))
         is_known = None not in counts
         with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
             total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
             if world.has_peers:
-                total = self.group.step_barrier(step.describe, total)
+                total = self.group.step_barrier(step.describe, total, is_last_read=is_running())
             if self.group.is_isolated:
                 self.sync.record_samples(total if is_known else 1)
             step.samples, step.counts = (total, counts) if is_known else (None, None)
             if is_known and (world.has_peers or not _are_equal_constants(counts)):
-                step.shards = [BatchShard.create(world.num_replicas, count, total) for count in counts]
+                pairs = zip(counts, step.are_nonempty, strict=True)
+                step.shards = [BatchShard.create(world.num_replicas, count, total, nonempty) for count, nonempty in pairs]
+
+    def _of_replicas(self, values: object) -> list[object]:
+        return [distribute_utils.select_replica(index, values) for index in range(self.group.active_world.num_local)]
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch; called across replicas.

@@ -19,6 +19,7 @@ class Step:
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
+        are_nonempty: For each local replica, whether the shapes show that it has samples, even if the analysis hides them.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
@@ -38,6 +39,7 @@ class Step:
         self.is_prediction = call is not None and call.method.startswith("predict")
         self.is_accumulated = self.is_analyzed = self.has_static_sizes = self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
+        self.are_nonempty: list[bool] = []
         self.restart()
 
     def restart(self) -> None:

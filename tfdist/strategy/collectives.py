@@ -14,7 +14,6 @@ from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
-from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.selection import create_compressed_reducer, create_owner_reducer, create_reducer, create_subgroups
 from tfdist.comm.reducers.small import SmallReducer
 from tfdist.compression import PowerSGD
@@ -63,11 +62,7 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
 
     compressed = exact
     if options.compression != "none" and topology.num_hosts > 1:
-        device = local.first if is_on_devices else ""
-        if isinstance(options.compression, PowerSGD):
-            compressed = LowRankReducer(options.compression, exact, device)
-        else:
-            compressed = create_compressed_reducer(backend, topology, options.compression, exact, device)
+        compressed = create_compressed_reducer(backend, topology, options.compression, exact, local.first if is_on_devices else "")
         compressed = compressed if collectives is None else AfterLocalSum(compressed, local)
     elif options.compression != "none" and control.rank == 0:
         message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."

@@ -75,7 +75,7 @@ def create_compressed_reducer(
 ) -> BucketReducer:
     """The reducer that compresses between hosts; on a device, if one is given."""
     if isinstance(compression, PowerSGD):
-        return LowRankReducer(compression, exact)
+        return LowRankReducer(compression, exact, device)
     return HierarchicalReducer(*create_subgroups(backend, topology), COMPRESSORS[compression](), device)
 
 

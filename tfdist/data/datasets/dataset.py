@@ -99,6 +99,7 @@ class RankDataset(input_lib.DistributedDataset):
         source = self._source
         if source.elements == "fingerprinted shards" and source.whole is not None:
             self._strategy.extended.runner.inputs.dataset = source.whole
+        self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
         with tf.device("CPU:0"):
             dataset = source.dataset  # federated clients change from round to round
             if tf.executing_eagerly():

@@ -10,12 +10,13 @@ import tensorflow as tf
 from tensorflow.python.data.util import nest, structure
 
 from tfdist.cluster.world import World
-from tfdist.data.batches import count_samples, local_batch_size, shard_bounds, slice_batch, take_shard
+from tfdist.comm.process_group import EVEN
+from tfdist.data.batches import count_samples, divides_evenly, local_batch_size, shard_bounds, slice_batch, take_shard
 from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
 from tfdist.data.datasets.rebuild import Batching, no_autograph, reapply, remap
 from tfdist.data.diagnosis import NUMBER_BITS
-from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, fingerprint_of_sample, joined
+from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, fingerprint_of_sample, joined, with_evenness
 from tfdist.data.sharding_plan import BATCHES, Node, ShardingPlan
 
 _Built = TypeVar("_Built")
@@ -76,7 +77,9 @@ class ShardedMap:
         return self._fingerprint(batch), shards
 
     def _fingerprint(self, batch: object) -> tf.Tensor:
-        return tf.constant(0, tf.int64) if self.check == "off" else fingerprint_of(batch, self.coverage)
+        if self.check == "off":
+            return tf.constant(0, tf.int64)
+        return with_evenness(fingerprint_of(batch, self.coverage), divides_evenly(batch, self.world.num_replicas))
 
     def _map_local_samples(self, batching: Batching, samples: _Unmapped) -> tf.data.Dataset:
         """Selects this rank's samples of each global batch, maps them, and batches them into shards again.
@@ -115,7 +118,8 @@ class ShardedMap:
 
 def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     fingerprints, shards = zip(*elements, strict=True)
-    return joined(list(fingerprints)), tuple(nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True))
+    fingerprint = with_evenness(joined(list(fingerprints)), tf.reduce_min(fingerprints) >= EVEN)
+    return fingerprint, tuple(nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True))
 
 
 class _Unmapped(NamedTuple):

@@ -77,7 +77,6 @@ def patch_direct_calls(patch: Patch) -> None:
             again = tf.function(step.python_function, reduce_retracing=True)
             return DirectCalls(again, wrap(self, again))
 
-        report = runner_of(self.distribute_strategy).context.log_fallback
-        return with_fallback(DirectCalls(step, wrap(self, step)), retraced, report)
+        return with_fallback(DirectCalls(step, wrap(self, step)), retraced, runner_of(self.distribute_strategy).context)
 
     patch.set(keras.Model, "_autoconvert_optionals", wrap_directly)

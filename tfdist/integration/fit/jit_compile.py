@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
+from tfdist.step.context import StepContext
 from tfdist.xla.compiler import is_compiler_failure, Jit
 
 StepFunction: TypeAlias = Callable[[object], object]
@@ -106,7 +107,7 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
     return make_function
 
 
-def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], report: Callable[[str], None]) -> StepFunction:
+def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], context: StepContext) -> StepFunction:
     """Under "auto", repeats the first step without XLA if the compiler fails on its forward or backward pass, and stays without.
 
     All ranks compile the same graph for it, so all fail, and before any of them has sent a gradient. A later batch may have a new
@@ -117,12 +118,14 @@ def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], repo
     def call(batch: object) -> object:
         nonlocal step, has_run
         is_first, has_run = not has_run, True
+        if is_first and requested_jit() == "auto":
+            context.group.forget_evenness()  # or a failure could cancel the barrier on some ranks, and not on others
         try:
             return step(batch)
         except tf.errors.OpError as error:
             if not is_first or requested_jit() != "auto" or not is_compiler_failure(error, is_harmless=True):
                 raise
-            report(f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})")
+            context.log_fallback(f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})")
         step = functools.partial(_call_with, False, retraced())
         return step(batch)
 

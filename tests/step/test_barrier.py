@@ -1,0 +1,68 @@
+"""On devices, a batch that divides evenly is computed while the step's barrier waits for other ranks."""
+
+import os
+import time
+from unittest import mock
+
+import keras
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.training import assert_same_training, mlp, some_data, train_ours, train_plain
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.variables import first_copy, unwrap
+from tfdist.cluster.launch import COLLECTIVES
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.comm.process_group import EVEN
+from tfdist.data.datasets.global_input import GlobalInput
+
+Dataset = tf.data.Dataset
+
+
+def train_holding_the_first_barrier(strategy, **options):
+    """The barrier ends only once the replica has tracked its loss, for which it needs its share of the global batch."""
+    barrier, is_held = strategy._coordinator.barrier, [True]
+    fit = keras.callbacks.Callback()
+
+    def hold(purpose, *values):
+        if "train_step" in purpose and is_held and is_held.pop():
+            loss, end_s = first_copy(unwrap(fit.model.metrics[0].total)), time.monotonic() + 60
+            while not loss.numpy():
+                assert time.monotonic() < end_s, "the step waits for the barrier"
+                time.sleep(0.01)
+        return barrier(purpose, *values)
+
+    with mock.patch.object(strategy._coordinator, "barrier", hold):
+        trained = train_ours(strategy, mlp, some_data(19), fit={"batch_size": 8, "callbacks": [fit]}, **options)
+    assert not is_held
+    return trained
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 tracks the loss before it is scaled")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_replica_computes_during_the_barrier():
+    os.environ[COLLECTIVES] = "device"
+    tf.config.threading.set_inter_op_parallelism_threads(4)
+    strategy, options = tfdist.HierarchicalStrategy(), {"optimizer": lambda: "sgd", "loss": lambda: "mse"}
+    expected = train_plain(mlp, some_data(19), fit={"batch_size": 8}, **options)
+    for jit_compile in (lambda: False, lambda: True):
+        assert_same_training([train_holding_the_first_barrier(strategy, jit_compile=jit_compile, **options), expected])
+
+
+@pytest.mark.parametrize(
+    ("make", "check", "expected"),
+    [
+        (lambda: Dataset.range(11).batch(4), "auto", [True, True, False]),
+        (lambda: Dataset.range(11).map(tf.square).batch(4), "auto", [True, True, False]),
+        (lambda: Dataset.range(8).batch(3), "auto", [False, False, True]),
+        (lambda: Dataset.zip((Dataset.range(8).batch(4), Dataset.range(5).batch(3))), "auto", [False, True]),
+        (lambda: Dataset.zip((Dataset.range(8).map(tf.square).batch(4), Dataset.range(5).batch(3))), "auto", [False, True]),
+        (lambda: Dataset.range(8).batch(4), "off", [False, False]),  # the ranks' batches may differ
+    ],
+)
+def test_fingerprints_say_which_batches_divide_evenly(make, check, expected):
+    source = GlobalInput(make(), World(1, Topology(("a", "b"), (1, 1))), check=check)
+    assert [int(fingerprint) >= EVEN for fingerprint, _ in source.dataset] == expected
