@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Mapping
 
 import numpy as np
@@ -11,16 +10,14 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import scales_loss, wants_local
-from tfdist._compat.optimizers.nested import inside
 from tfdist._compat.optimizers.slots import with_added_slots
-from tfdist._compat.variables import copies, optimizer_variables, unwrap
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.step.runner import runner_of
-from tfdist.xla.scopes import is_compiled, outside_xla
+from tfdist.xla.scopes import outside_xla
 
 
 def set_global_policy(policy: str) -> None:
@@ -126,12 +123,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
             total = distribution.experimental_local_results(flag)[0]
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
-            step = functools.partial(self._apply_step, distribution, values, variables, local)
-            if not local and self._can_select(distribution, first):
-                _keep_if(good, step, [*map(unwrap, variables), *optimizer_variables(self.inner_optimizer)])
-                self._update_scale(good)
-            else:
-                tf.cond(good, lambda: (step(), self._update_scale(True))[1], lambda: self._update_scale(False))
+            tf.cond(good, lambda: self._apply_step(distribution, values, variables, local), self._skip)
             if KERAS_3:  # Keras 2 unscales gradients before the all-reduce
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
@@ -152,43 +144,29 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         # A closure hides it from variable tracking, so that saved files match those of Keras's class.
         self._skipped: Callable[[], tf.Variable] = lambda: skipped
 
-    def _can_select(self, distribution: tf.distribute.Strategy, gradients: list[Gradient]) -> bool:
-        """Whether to skip a step by selecting the old values, which saves a GPU's wait for the host.
-
-        All that the step changes must be known, and XLA must fuse the selection: else it copies the weights and all slots.
-        """
-        if not (KERAS_3 and is_compiled()) or any(isinstance(gradient, tf.IndexedSlices) for gradient in gradients):
-            return False
-        runner, inner = runner_of(distribution), self.inner_optimizer
-        is_known = type(inner).__module__.startswith("keras.") and not inside(inner) and inner.built and not inner.use_ema
-        return is_known and bool(runner.group.device) and not runner.updater.is_partitioned and not runner.options.is_pipeline
-
     def _apply_step(
         self, distribution: tf.distribute.Strategy, values: list[Gradient], variables: list[tf.Variable], local: bool
-    ) -> None:
+    ) -> tf.Tensor:
         apply = apply_local if local else apply_reduced
 
         def step(values: list[Gradient]) -> None:
             apply(self.inner_optimizer, [self.unscale(value) for value in values], variables)
 
         distribution.extended.call_for_each_replica(step, args=(values,))
-
-    def _update_scale(self, good: bool | tf.Tensor) -> tf.Tensor:
-        def choose(if_good: tf.Tensor, otherwise: tf.Tensor) -> tf.Tensor:
-            return (if_good if good else otherwise) if isinstance(good, bool) else tf.where(good, if_good, otherwise)
-
-        scale, steps = self.scale_variable.read_value(), self.good_steps.read_value() + 1
+        scale, count = self.scale_variable, self.good_steps
+        steps = count.read_value() + 1
         grows = steps >= tf.cast(self.dynamic_growth_steps, steps.dtype)
-        grown, zero = tf.where(grows & tf.math.is_finite(2.0 * scale), 2.0 * scale, scale), tf.zeros_like(steps)
-        self.scale_variable.assign(choose(grown, tf.maximum(0.5 * scale, self._min_scale)))
-        self.good_steps.assign(choose(tf.where(grows, zero, steps), zero))
-        skipped = choose(tf.zeros([], tf.int64), self._skipped().read_value() + 1)
-        self._skipped().assign(skipped)
-        if good is not True:
-            self._check_skipped(skipped)
+        doubled = 2.0 * scale.read_value()
+        scale.assign(tf.where(grows & tf.math.is_finite(doubled), doubled, scale.read_value()))
+        count.assign(tf.where(grows, tf.zeros_like(steps), steps))
+        self._skipped().assign(tf.zeros([], tf.int64))
         return tf.zeros([])
 
-    def _check_skipped(self, skipped: tf.Tensor) -> None:
+    def _skip(self) -> tf.Tensor:
+        skipped = self._skipped().read_value() + 1
+        self._skipped().assign(skipped)
+        self.scale_variable.assign(tf.maximum(0.5 * self.scale_variable.read_value(), self._min_scale))
+        self.good_steps.assign(tf.zeros_like(self.good_steps.read_value()))
         with outside_xla():
             tf.debugging.assert_less(
                 skipped,
@@ -197,17 +175,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 "for NaN and infinity in the data of all ranks, and in the loss; then try a lower learning rate. "
                 f"(LossScaleOptimizer, max_skipped_steps={self._max_skipped_steps})",
             )
-
-
-def _keep_if(good: tf.Tensor, step: Callable[[], None], variables: list[tf.Variable]) -> None:
-    """Takes a step, and puts back the values of its variables unless it was good."""
-    changed = [copy for variable in variables for copy in copies(variable)]
-    with tf.control_dependencies([good]):  # keeps the reads in the update's compiled segment
-        before = [tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype) for copy in changed]
-    step()
-    for copy, old in zip(changed, before, strict=True):
-        with tf.device(copy.device):
-            copy.assign(tf.where(good, copy, old))
+        return tf.zeros([])
 
 
 def _finite(gradients: list[Gradient]) -> tf.Tensor:

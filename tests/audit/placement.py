@@ -8,8 +8,8 @@ The step is traced on logical CPUs: CPU:0 stands for the host, and the replicas'
     any other                         the device of the enclosing call, else the first GPU
     without a GPU kernel              the host
 
-A kernel may keep some arguments in host memory, as most do with int32. Waits are followed along data and control edges. The result of
-a condition is that of its first branch, which for the global batch size is a batch that divides evenly.
+A kernel may keep some arguments in host memory, as most do with int32. Waits are followed along data and control edges.
+The result of a condition is that of its first branch, which for the global batch size is a batch that divides evenly.
 """
 
 import dataclasses

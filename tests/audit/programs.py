@@ -54,6 +54,7 @@ PROGRAMS = {
         tolerance=1e-2,
         jit_compile=True,
         dtype="mixed_float16",
+        waits=(1, 2),
     ),
     "hierarchical": Program(lambda: {"algorithm": "hierarchical"}),
     "fp16": Program(lambda: {"compression": "fp16"}, tolerance=1e-3, is_lossy=True),

@@ -56,7 +56,7 @@ def test_two_processes_with_two_devices():
 
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_features_wait_for_the_barrier_only():
-    for name in ("powersgd", "dgc", "compiled mixed", "local sgd"):
+    for name in ("powersgd", "dgc", "local sgd"):
         assert_on_devices(name, 1)
 
 

@@ -183,7 +183,7 @@ def test_a_given_port_and_a_proxy():
 
 
 @on_ranks(Layout(1, 2))
-def test_a_compiled_step_is_skipped_by_selection_as_by_a_condition():
+def test_a_compiled_step_skips_an_overflow_as_one_process_does():
     (x, y), found = some_data(rows=40), []
     x[14] = np.inf  # on the second replica
     for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):
