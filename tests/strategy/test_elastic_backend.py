@@ -13,7 +13,7 @@ import tfdist
 from tests.elastic.test_fit import Death, Slow, train_long
 from tests.harness import Layout, on_ranks
 from tests.references import once
-from tfdist.cluster.launch import COLLECTIVES, JOINING, read_launch
+from tfdist.cluster.launch import COLLECTIVES, JOINING, PATIENCE, read_launch
 from tfdist.strategy import assembly
 from tfdist.strategy.elastic_backend import can_use_horovod
 
@@ -48,15 +48,19 @@ def test_a_named_backend_stays():
 
 
 def test_the_vote(monkeypatch):
-    def vote(gpus=("GPU:0",), logical=None, nccl=1, devices=None, algorithm="auto", collectives=""):
+    def vote(gpus=("GPU:0",), logical=None, nccl=1, gloo=1, devices=None, algorithm="auto", collectives=""):
         monkeypatch.setattr(tf.config, "get_visible_devices", lambda kind: gpus)
         monkeypatch.setattr(tf.config, "get_logical_device_configuration", lambda gpu: logical)
         monkeypatch.setitem(
-            sys.modules, "horovod.tensorflow", None if nccl is None else types.SimpleNamespace(nccl_built=lambda: nccl)
+            sys.modules,
+            "horovod.tensorflow",
+            None if nccl is None else types.SimpleNamespace(nccl_built=lambda: nccl, gloo_built=lambda: gloo),
         )
         monkeypatch.setenv(COLLECTIVES, collectives)
         return can_use_horovod(devices, algorithm)
 
     assert vote()
-    assert not any([vote(gpus=()), vote(logical=[1, 2]), vote(nccl=0), vote(nccl=None)])
+    assert not any([vote(gpus=()), vote(logical=[1, 2]), vote(nccl=0), vote(gloo=0), vote(nccl=None)])
     assert not any([vote(devices=["CPU:0"]), vote(algorithm="ring"), vote(collectives="host")])
+    monkeypatch.setenv(PATIENCE, "5")
+    assert not vote()

@@ -6,7 +6,7 @@ import os
 
 import tensorflow as tf
 
-from tfdist.cluster.launch import COLLECTIVES
+from tfdist.cluster.launch import COLLECTIVES, PATIENCE
 from tfdist.comm.backends.communicator import BACKEND_QUESTION
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
@@ -18,11 +18,14 @@ def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
     """This process's vote. Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own."""
     if devices is not None or algorithm != "auto" or os.environ.get(COLLECTIVES) == "host":
         return False
+    if os.environ.get(PATIENCE):  # Horovod does not notice a rank that stalls within a step, so it would not be dropped
+        return False
     gpus = tf.config.get_visible_devices("GPU")
     if not gpus or any(len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in gpus):
         return False
     try:
-        return bool(importlib.import_module("horovod.tensorflow").nccl_built())
+        hvd = importlib.import_module("horovod.tensorflow")
+        return bool(hvd.nccl_built() and hvd.gloo_built())  # only its Gloo controller can start again
     except Exception as error:  # a build for another TensorFlow fails in many ways
         _log.info("Horovod does not load: %r", error)
         return False
