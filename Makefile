@@ -109,7 +109,7 @@ gpu-image-test: ## Build the GPU image without a GPU, about 10 minutes; needs th
 newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 minutes; needs the same
 	./tools/newcomer_test.sh
 
-audit: .venv/tested ## Train each feature through the device backend, and check that on GPUs no gradient would leave them; about 3 minutes
+audit: .venv/tested ## Train each feature through the device backend, and check that on GPUs no gradient would leave them; about 8 minutes
 	.venv/bin/python -m tests.audit
 
 audit-kernels: ## Write the extract of GPU kernels that the audit uses, from TensorFlow's CUDA wheel

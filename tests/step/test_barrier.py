@@ -50,6 +50,10 @@ def test_a_replica_computes_during_the_barrier():
     expected = train_plain(mlp, some_data(19), fit={"batch_size": 8}, **options)
     for jit_compile in (lambda: False, lambda: True):
         assert_same_training([train_holding_the_first_barrier(strategy, jit_compile=jit_compile, **options), expected])
+    with strategy.scope():  # the even second batch is read before the uneven first one is predicted
+        model = mlp()
+        model.compile(steps_per_execution=2)
+    assert model.predict(some_data(9)[0], batch_size=5, verbose=0).shape == (9, 1)
 
 
 @pytest.mark.parametrize(

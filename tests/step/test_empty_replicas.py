@@ -42,7 +42,9 @@ def test_only_what_may_be_empty_is_padded():
     class Probe(layers.Layer):
         def call(self, x):
             if tensorflow_settings.in_replica():
-                note(*map(tensorflow_settings._may_be_empty, (2 * x, tf.boolean_mask(x, x[:, 0] > 0))))
+                note(
+                    *map(tensorflow_settings._may_be_empty, (2 * x, tf.boolean_mask(x, x[:, 0] > 0), 2 * x[: tf.shape(x)[0] // 2]))
+                )
             return x
 
     note = mock.Mock()
@@ -51,5 +53,5 @@ def test_only_what_may_be_empty_is_padded():
         model.compile("sgd", "mse")
     note.reset_mock()
     model.fit(np.ones((1, 2)), np.ones((1, 1)), batch_size=2, verbose=0)
-    is_static = keras.__version__ >= "3"  # Keras 2 reads the batch within the graph
-    assert {call.args for call in note.call_args_list} == {(not is_static, True), (True, True)}
+    is_static = keras.__version__ >= "3.16"  # older versions read the batch within the graph
+    assert {call.args for call in note.call_args_list} == {(not is_static, True, True), (True, True, True)}

@@ -10,6 +10,7 @@ from typing import TypeAlias, TypeVar
 
 import tensorflow as tf
 
+from tfdist._compat.variables import upstream_ops
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
 from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, unknown
@@ -19,6 +20,7 @@ from tfdist.errors import UnsupportedStepError
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 _Result = TypeVar("_Result")
+_SELECTIONS = frozenset(("GatherNd", "GatherV2", "Slice", "Split", "SplitV", "StridedSlice"))
 _thread = threading.local()  # each replica runs in a thread of its own
 
 
@@ -91,6 +93,10 @@ class Corrector:
 
     def has_all_samples(self, tensor: tf.Tensor) -> bool:
         """Whether its first axis is known to hold the whole shard. Unlike `peek`, this does not analyze the graph anew."""
+        if tensor.graph is not self._graph:  # the trace of an inner function may be reused for another batch
+            return False
+        if any(op.type in _SELECTIONS and op.outputs[0].shape.rank not in (0, 1) for op in upstream_ops(tensor)):
+            return False
         with using(None), contextlib.suppress(CannotConvertError, UnsupportedStepError):
             found = self._quiet.resolve(tensor).dependence
             return found.form is Form.SAMPLES and found.axis == 0 and found.is_regular and found.is_certain and not found.doubt

@@ -15,6 +15,8 @@ from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer,
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import first_copy, optimizers_of, unwrap, variable_path
 from tfdist.arguments import check_number
+from tfdist.cluster.notice import notice
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient, merge_duplicates
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.optimizers.loss_scale import KerasLossScaleOptimizer, scale_around
@@ -114,6 +116,9 @@ class KFAC(Wrapper):
         others = [variable_path(variable) for index, variable in enumerate(variables) if index not in covered]
         if others:
             _log.info("K-FAC passes these gradients unchanged to %s: %s.", type(self.inner_optimizer).__name__, ", ".join(others))
+        strategy = tf.distribute.get_strategy()
+        if is_ours(strategy) and strategy.is_chief and group_of(strategy).device:
+            notice(_log, "K-FAC inverts its factors in host memory.")
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         self.apply_reduced(reduce_to_owners(gradients, variables), variables)

@@ -173,7 +173,8 @@ class StepRunner:
         with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
             total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
             if world.has_peers:
-                total = self.group.step_barrier(step.describe, total, is_last_read=is_running())
+                is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
+                total = self.group.step_barrier(step.describe, total, is_last_read=is_last_read)
             if self.group.is_isolated:
                 self.sync.record_samples(total if is_known else 1)
             step.samples, step.counts = (total, counts) if is_known else (None, None)

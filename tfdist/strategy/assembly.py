@@ -15,6 +15,7 @@ from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
 from tfdist.comm.reducers.selection import ALGORITHMS
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
@@ -148,6 +149,8 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
     topology = devices.topology
+    if isinstance(options.compression, PowerSGD) and options.compression.rank > MAX_UNROLLED_RANK and topology.num_hosts > 1:
+        on_host.append("PowerSGD's orthogonalization, unless XLA compiles it")
     num_across = topology.num_hosts if topology.is_even else topology.size
     if isinstance(options.compression, str) and options.compression != "none" and num_across > 2 and devices.path.connects:
         on_host.append("the first of the two compressed messages of a bucket")

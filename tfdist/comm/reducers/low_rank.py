@@ -11,7 +11,7 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies
 from tfdist.compression.power_sgd import PowerSGD
 
-_MAX_UNROLLED_RANK = 8
+MAX_UNROLLED_RANK = 8
 
 
 class LowRankReducer(BucketReducer):
@@ -100,7 +100,7 @@ class _Matrix:
 
     def _orthogonalize(self, matrix: tf.Tensor) -> tf.Tensor:
         """TensorFlow's GPU kernel for QR runs on the host."""
-        is_unrolled = self._is_on_device and self._settings.rank <= _MAX_UNROLLED_RANK
+        is_unrolled = self._is_on_device and self._settings.rank <= MAX_UNROLLED_RANK
         return householder_basis(tf.convert_to_tensor(matrix)) if is_unrolled else tf.linalg.qr(matrix)[0]
 
     def _save_state(self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]) -> tf.Tensor:

@@ -118,7 +118,7 @@ def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], cont
     def call(batch: object) -> object:
         nonlocal step, has_run
         is_first, has_run = not has_run, True
-        if is_first and requested_jit() == "auto":
+        if is_first and requested_jit() == "auto" and tf.executing_eagerly():
             context.group.forget_evenness()  # or a failure could cancel the barrier on some ranks, and not on others
         try:
             return step(batch)

@@ -2,6 +2,7 @@
 
 import faulthandler
 import functools
+import gc
 import logging
 import os
 import sys
@@ -59,7 +60,11 @@ class Watchdog:
 
     def _calls(self) -> set[FrameType]:
         """The calls into TensorFlow that are running. A step that has failed may leave its note, but not its call."""
+        collects = gc.isenabled()
+        gc.disable()  # a collection within the next call can deadlock Python 3.11
         frames = sys._current_frames().items()
+        if collects:
+            gc.enable()
         return {frame for thread, frame in frames if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"}
 
     def _progress(self) -> tuple[int, int]:
