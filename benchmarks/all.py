@@ -14,7 +14,7 @@ import time
 
 HERE = pathlib.Path(__file__).parent
 NOT_MEANT = ("all", "common", "hosts", "quick")
-STARTS = {"layerwise": ["mpirun", "-np", "2"]}
+STARTS = {"layerwise": ["mpirun", "-np", "2"], "step_profile": ["tfdist", "run", "-np", "2"]}
 TORCH, KERAS_2 = (str(HERE.parent / folder / "bin" / "python") for folder in (".venv-peers", ".venv-addons"))
 OPTIONS = {
     "allreduce": ["--torch", TORCH],

@@ -1,0 +1,102 @@
+"""Where does the time of a step go?
+
+    tfdist run -np 2 python benchmarks/step_profile.py          about 2 minutes
+
+Trains the models of `fit.py` with one thread a rank, and records an epoch by TensorFlow's profiler. Prints, for each kind of
+thread of rank 0, the operations that took longest, in milliseconds a step without what they called. Waiting counts as time.
+"""
+
+import argparse
+import collections
+import pathlib
+import pprint
+import re
+import statistics
+import sys
+import tempfile
+import time
+
+import common
+import keras
+import tensorflow as tf
+from tensorflow.tsl.profiler.protobuf import xplane_pb2
+
+import tfdist
+
+sys.path.insert(0, str(pathlib.Path(__file__).parent / "fit_sides"))
+
+from keras_sides import build, loss_function
+from turns import BATCHES, RATE, samples, STEPS
+
+EPOCHS, SHOWN = 8, 10
+
+
+class Profile(keras.callbacks.Callback):
+    """Times each epoch, and profiles the last."""
+
+    def __init__(self, folder: str):
+        super().__init__()
+        self.epochs_s, self._folder = [], folder
+
+    def on_epoch_begin(self, epoch, logs=None):
+        """Starts the clock."""
+        if epoch == EPOCHS:
+            tf.profiler.experimental.start(self._folder)
+        self._start_s = time.perf_counter()
+
+    def on_epoch_end(self, epoch, logs=None):
+        """Stops it."""
+        self.epochs_s.append(time.perf_counter() - self._start_s)
+        if epoch == EPOCHS:
+            tf.profiler.experimental.stop()
+            self.trace = xplane_pb2.XSpace.FromString(next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes())
+
+
+def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
+    """By kind of thread and of operation. Python calls keep their names, which tell the barrier from the all-reduce."""
+    found = collections.defaultdict(collections.Counter)
+    for plane in trace.planes:
+        for line in plane.lines:
+            times, callers = found[re.sub(r"[/_]?-?\d+", "", line.name)], []
+            for event in sorted(line.events, key=lambda each: (each.offset_ps, -each.duration_ps)):
+                name = plane.event_metadata[event.metadata_id].name
+                name = re.sub(r"[._]\d+", "", name.rpartition("/" if "PyFunc" in name else ":")[2])
+                callers = [(end_ps, caller) for end_ps, caller in callers if end_ps >= event.offset_ps + event.duration_ps]
+                times[name] += event.duration_ps / 1e9
+                if callers:
+                    times[callers[-1][1]] -= event.duration_ps / 1e9
+                callers.append((event.offset_ps + event.duration_ps, name))
+    return found
+
+
+def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
+    model = build(name)
+    model.compile(keras.optimizers.Adam(RATE), loss_function(), jit_compile=jit_compile)
+    with tempfile.TemporaryDirectory() as folder:
+        recorded = Profile(folder)
+        model.fit(*samples(name), batch_size=BATCHES[name], epochs=EPOCHS + 1, shuffle=False, verbose=0, callbacks=[recorded])
+    _, *plain_ms, profiled_ms = (round(1000 * epoch_s / STEPS[name], 1) for epoch_s in recorded.epochs_s)
+    threads = {
+        thread: {operation: round(ms / STEPS[name], 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
+        for thread, times in self_times_ms(recorded.trace).items()
+    }
+    return {"step_ms": statistics.median(plain_ms), "profiled_step_ms": profiled_ms, **threads}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Profiles the steps of `fit`.")
+    parser.add_argument("--models", nargs="+", choices=BATCHES, help="only these; nothing is written then")
+    parser.add_argument("--no-xla", action="store_true", help="nothing is written then")
+    options = parser.parse_args()
+    tf.config.threading.set_intra_op_parallelism_threads(1)
+    tf.config.threading.set_inter_op_parallelism_threads(1)
+    strategy = tfdist.distribute()
+    found = {name: profile(name, jit_compile=not options.no_xla) for name in options.models or BATCHES}
+    if strategy.is_chief:
+        pprint.pp(found)
+        if not options.models and not options.no_xla:
+            common.write("step_profile", {"found": found}, threads="one for each rank")
+
+
+if __name__ == "__main__":
+    main()
