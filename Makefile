@@ -6,6 +6,8 @@ TENSORFLOW ?= tensorflow-cpu
 TESTS ?= 2
 # With BRIEF=1, "test", "test-oldest", "test-addons" and "image-test" run the part that .ci/run has time for: see tests/conftest.py.
 BRIEF ?=
+# Tests mostly build and optimize graphs, which takes a fifth less time with jemalloc on huge pages. ALLOCATOR= turns it off.
+ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2),LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
@@ -18,10 +20,10 @@ train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
 test: .venv/tested ## Run all tests on the current stack
-	.venv/bin/$(PYTEST) $(if $(BRIEF),-m "not rest")
+	$(ALLOCATOR) .venv/bin/$(PYTEST) $(if $(BRIEF),-m "not rest")
 
 test-quick: .venv/tested ## Run what to run after each change: pure tests, and one of several ranks of each family
-	.venv/bin/$(PYTEST) -m "pure or quick"
+	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "pure or quick"
 
 test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested) ## Run all tests on the oldest versions that the current stack allows
 	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),oldest,not pure)"
@@ -117,7 +119,7 @@ audit-kernels: ## Write the extract of GPU kernels that the audit uses, from Ten
 	.venv-cuda/bin/python -m tests.audit.kernels
 
 soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
-	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
+	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
 
 soak-elastic: .venv/tested ## Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes
 	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)

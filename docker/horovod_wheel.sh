@@ -45,6 +45,8 @@ CODE
             ;;
     esac
 
+    # The same -O3 without debug information, which slows the build and is most of the wheel.
+    sed -i "s/'RelWithDebInfo'/'Release'/" "$work/horovod-$version/setup.py"
     export MAKEFLAGS=-j$(nproc)
     HOROVOD_WITH_TENSORFLOW=1 HOROVOD_WITHOUT_PYTORCH=1 HOROVOD_WITHOUT_MXNET=1 HOROVOD_WITH_GLOO=1 HOROVOD_WITHOUT_MPI=1 \
         "$python" -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir "$work/wheel" "$work/horovod-$version" >&2
