@@ -111,6 +111,7 @@ class JoinCallback(keras.callbacks.Callback):
         position = self._call.epochs.position_within_epoch(self._epoch, self._batch)
         callbacks = fit_callbacks()
         states = {"callbacks": callback_states.collect(callbacks), "replicated": callback_states.collect_replicated(callbacks)}
+        callback_states.check_serializable([*states["callbacks"], *states["replicated"]])
         return {**states, "position": position, "validated": self._validated, "random": random_state()}
 
     def save(self) -> bool:

@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import pathlib
-import pickle
 import secrets
 import sys
 from collections.abc import Callable
@@ -30,12 +29,15 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.reducers.background import BackgroundReducer
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.selection import Planner
+from tfdist.comm.serialization import Codec, dumps, loads
+from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.retry import Retrier
-from tfdist.errors import RankMismatchError, UsageError
+from tfdist.errors import RankMismatchError, UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
+from tfdist.plans.cost import Link, Network
 from tfdist.state.seeds import get_seed_state, set_seed_state
 from tfdist.step.components import Recovery
 from tfdist.step.runner import StepRunner
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from tfdist.elastic.join import JoinCallback
 
 _log = logging.getLogger(__name__)
+_NETWORK_CODECS = {kind.__name__: Codec(kind, lambda value: vars(value).values(), kind) for kind in (Link, Network)}
 
 
 class ElasticRecovery(Recovery):
@@ -172,10 +175,10 @@ class ElasticRecovery(Recovery):
         """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
-            self._published.setdefault(name, pickle.dumps((position, get_seed_state())).hex())
+            self._published.setdefault(name, dumps((position, get_seed_state())).hex())
             return
         self._published[name] = self._ask(name).hex()
-        position, seeds = pickle.loads(bytes.fromhex(self._published[name]))
+        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(bytes.fromhex(self._published[name])))
         if position:
             resume(*position)
         set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
@@ -195,12 +198,12 @@ class ElasticRecovery(Recovery):
         self._has_stepped, self._callback = False, None
         self.end_fit()
         if self.is_joining:
-            number, seeds = pickle.loads(self._ask("fit"))
+            number, seeds = cast(tuple[int, bytes], loads(self._ask("fit")))
             self.skips_fit = number > self._num_fits
             if not self.skips_fit:
                 set_seed_state(seeds)
         self._end_if_too_few()
-        self._published["fit"] = pickle.dumps((self._num_fits, get_seed_state())).hex()
+        self._published["fit"] = dumps((self._num_fits, get_seed_state())).hex()
         if self.skips_fit:
             arguments["epochs"] = arguments.get("initial_epoch", 0)
 
@@ -230,7 +233,8 @@ class ElasticRecovery(Recovery):
         self._group.has_constants = False
         if self._planner is not None:
             # Joining workers have not measured the network.
-            self._planner.network = pickle.loads(control.broadcast_bytes(pickle.dumps(self._planner.network)))
+            network = control.broadcast_bytes(dumps(self._planner.network, _NETWORK_CODECS))
+            self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
         self._state.redistribute_metrics()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
@@ -263,8 +267,14 @@ class ElasticRecovery(Recovery):
         control, callback = self._control, self._callback
         if callback is None:
             raise UsageError("Workers can join only during `fit`.")
-        message = pickle.dumps((self._num_fits, self._prepared, callback.job_state() if control.rank == 0 else None))
-        num_fits, self._prepared_by_others, state = pickle.loads(control.broadcast_bytes(message))
+        try:
+            message = dumps((self._num_fits, self._prepared, callback.job_state()), TENSOR_CODECS) if control.rank == 0 else b""
+        except UnsupportedError as error:
+            message = dumps(str(error))
+        if isinstance(received := loads(control.broadcast_bytes(message), TENSOR_CODECS), str):
+            self._refuse_workers(received)
+            return
+        num_fits, self._prepared_by_others, state = cast(tuple[int, int, dict[str, object]], received)
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
@@ -274,6 +284,14 @@ class ElasticRecovery(Recovery):
             callback.load_job_state(state)
         else:
             self._state.send(variables, self._state.values_of(variables), control, 0)
+
+    def _refuse_workers(self, reason: str) -> None:
+        """Ends the joining workers; the other ranks notice that in a barrier, and continue as after any loss."""
+        if self._awaits_state or self._control.rank == 0:
+            _log.error("A worker cannot join, and training continues without it. %s", reason)
+        if self._awaits_state:
+            os._exit(LEFT_OUT)  # exit handlers would communicate with the job
+        self._control.all_gather_array(np.zeros(1, np.int8))
 
 
 def min_ranks() -> int | None:

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.elastic.retry import Operation
 from tfdist.state.store import Snapshot, StateStore
 
@@ -45,6 +46,8 @@ class ReplayableStep:
 
 class Transaction(Operation[object]):
     """An operation that changes replicated variables, such as a step, and is rolled back from a snapshot."""
+
+    codecs = TENSOR_CODECS
 
     def __init__(
         self, step: Callable[[], object], state: StateStore, variables: Callable[[], list[tf.Variable]], *, allows_join: bool

@@ -1,15 +1,15 @@
 """Retries a collective operation among the remaining ranks when one is lost in it."""
 
 import logging
-import pickle
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import cast, Generic, Protocol, TypeVar
 
 import numpy as np
 
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.membership import Membership
+from tfdist.comm.serialization import Codec, dumps, loads
 
 _log = logging.getLogger(__name__)
 _MAX_RETRIES = 3
@@ -25,9 +25,11 @@ class Operation(Generic[_Result]):
 
     Attributes:
         allows_join: Whether workers may join before it.
+        codecs: The types that its result may hold besides plain values and arrays.
     """
 
     allows_join = False
+    codecs: Mapping[str, Codec] | None = None
 
     def __init__(self, run: Callable[[], _Result]) -> None:
         self.run = run
@@ -37,11 +39,11 @@ class Operation(Generic[_Result]):
 
     def send(self, result: object, control: ControlPlane, root: int) -> None:
         """Called on the ranks that have finished it: `root` broadcasts the outcome as it was then."""
-        control.broadcast_bytes(pickle.dumps(result), root)
+        control.broadcast_bytes(dumps(result, self.codecs), root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
         """Called meanwhile on the other ranks; returns the result."""
-        return pickle.loads(control.broadcast_bytes(b"", root))
+        return loads(control.broadcast_bytes(b"", root), self.codecs)
 
 
 class Job(Protocol):

@@ -9,6 +9,9 @@ from typing import Any, TypeVar
 import numpy as np
 
 from tfdist._compat.keras_version import keras
+from tfdist.comm.serialization import dumps
+from tfdist.comm.tensor_codecs import TENSOR_CODECS
+from tfdist.errors import UnsupportedError
 
 _Callback = TypeVar("_Callback", bound="keras.callbacks.Callback")
 _PLAIN = (bool, int, float, type(None))
@@ -25,6 +28,15 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, obj
 def collect_replicated(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
     """The state that a joining worker must share with the others, so that all save, measure or stop in the same step."""
     return [{"class": type(each).__name__, "state": _replicated_state(each)} for each in callbacks if _is_replicated(each)]
+
+
+def check_serializable(states: Iterable[dict[str, object]]) -> None:
+    """Raises `UnsupportedError`, naming the callback, if a collected state cannot be sent to another rank."""
+    for each in states:
+        try:
+            dumps(each["state"], TENSOR_CODECS)
+        except UnsupportedError as error:
+            raise UnsupportedError(f"Change the state of the callback {each['class']}. {error}") from error
 
 
 def restore_replicated(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:

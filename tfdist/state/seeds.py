@@ -1,14 +1,17 @@
 """Synchronizes the random generators of all ranks."""
 
 import logging
-import pickle
 import zlib
+from typing import cast
 
+import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context
 
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.serialization import dumps, loads
+from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.state.random_states import random_state, set_random_state
 
 _log = logging.getLogger(__name__)
@@ -31,12 +34,12 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
 
 def get_seed_state() -> bytes:
     """This process's random state; TensorFlow draws the seeds of unseeded operations from `_rng`."""
-    return pickle.dumps((random_state(), context.global_seed(), context.context()._rng.getstate()))
+    return dumps((random_state(), context.global_seed(), context.context()._rng.getstate()), TENSOR_CODECS)
 
 
 def set_seed_state(seeds: bytes) -> None:
     """Loads the random state of another process."""
-    numbers, seed, state = pickle.loads(seeds)
+    numbers, seed, state = cast(tuple[np.ndarray, int | None, object], loads(seeds, TENSOR_CODECS))
     set_random_state(numbers)
     if seed != context.global_seed():
         tf.random.set_seed(seed)

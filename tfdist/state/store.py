@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
@@ -14,6 +13,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import all_copies, copies, finalize_layers, read_copy, total_of
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.serialization import dumps
 from tfdist.errors import RankMismatchError
 from tfdist.state.placement import placement_of, REPLICATED
 from tfdist.state.random_states import random_state, set_random_state
@@ -134,7 +134,7 @@ def replicated(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
 
 
 def _describe(variables: Sequence[tf.Variable]) -> bytes:
-    return pickle.dumps([(tuple(variable.shape), variable.dtype.name) for variable in replicated(variables)])
+    return dumps([(tuple(variable.shape), variable.dtype.name) for variable in replicated(variables)])
 
 
 def _is_initialized(copy: tf.Variable) -> bool:

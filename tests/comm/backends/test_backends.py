@@ -131,7 +131,8 @@ def test_the_control_plane_falls_back_to_horovod_without_tcp():
     from tfdist.comm.backends.horovod import control_plane as control
 
     class Blocked:
-        def __init__(self, rank, addresses, timeout_s):
+        def __init__(self, rank, addresses, timeout_s, key):
+            assert len(key) == 32
             raise TimeoutError("a firewall")
 
     for is_blocked in (False, True):

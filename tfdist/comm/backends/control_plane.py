@@ -1,6 +1,7 @@
 """The interface of a control plane: collectives on small host arrays."""
 
 import abc
+import json
 import os
 import socket
 
@@ -47,6 +48,11 @@ class ControlPlane(abc.ABC):
         """The name of each rank's host, by rank."""
         name = np.frombuffer(socket.gethostname().encode()[:255].ljust(255), np.uint8)[None]
         return tuple(row.tobytes().decode().rstrip() for row in self.all_gather_array(name))
+
+    def all_gather_strings(self, text: str) -> list[str]:
+        """The text of each rank, by rank."""
+        lines = self.all_gather_array(np.array(bytearray(json.dumps(text).encode() + b"\n"), np.uint8))
+        return [json.loads(line) for line in lines.tobytes().splitlines()]
 
     def broadcast_bytes(self, data: bytes, root: int = 0) -> bytes:
         """Returns the bytes of rank `root`; what other ranks pass is ignored."""

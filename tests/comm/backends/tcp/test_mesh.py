@@ -15,7 +15,8 @@ from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, answer, call, Mesh
+from tfdist.comm.backends.tcp.handshake import call, ServerHandshake
+from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, InvalidArgumentError
@@ -24,6 +25,15 @@ from tfdist.plans.ring import ring
 
 def addresses(size):
     return [f"127.0.0.1:{port}" for port in free_ports(size)]
+
+
+def answer(connection, key):
+    handshake = ServerHandshake(connection, key, 5, b"hello".__eq__)
+    with contextlib.suppress(CommunicationError):
+        while not handshake.advance():
+            pass
+        return True
+    return False
 
 
 def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
@@ -152,7 +162,7 @@ def test_both_sides_must_know_the_secret(secrets):
     caller, answerer = socket.socketpair()
     with concurrent.futures.ThreadPoolExecutor(2) as pool, caller, answerer:
         called = pool.submit(lambda: call(caller, b"hello", secrets[0]) or caller.close())
-        answered = pool.submit(lambda: answer(answerer, answerer.recv(5), secrets[1]) or answerer.close())
+        answered = pool.submit(lambda: answer(answerer, secrets[1]) or answerer.close())
         assert bool(called.result()) == bool(answered.result()) == (secrets[0] == secrets[1])
 
 
@@ -167,8 +177,8 @@ def test_an_unauthenticated_client_gets_no_proof():
     stranger, answerer = socket.socketpair()
     with stranger:
         with answerer:
-            stranger.sendall(bytes(16 + 32))  # its random number, and a wrong proof
-            assert not answer(answerer, b"hello", b"short")
+            stranger.sendall(b"hello" + bytes(16 + 32))  # its random number, and a wrong proof
+            assert not answer(answerer, b"short")
         assert len(stranger.recv(1024)) == 16  # a random number
 
 
@@ -188,7 +198,7 @@ def test_a_client_notices_a_closed_handshake():
 
     def give_up():
         with answerer, pytest.raises(TimeoutError):
-            answer(answerer, answerer.recv(5), b"")
+            answer(answerer, b"")
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool, caller:
         answered = pool.submit(give_up)

@@ -12,7 +12,7 @@ import tensorflow as tf
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.mesh import Mesh
-from tfdist.comm.backends.tcp.ports import find_addresses
+from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
 _log = logging.getLogger(__name__)
@@ -75,12 +75,13 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
     """Connects the ranks, once a process; None if there is only one, or some are unreachable."""
     if size == 1:
         return None
-    addresses, mesh, reason = find_addresses(hvd.allgather_object, _own_host()), None, ""
+    allgather = HorovodControlPlane(hvd, lambda: None).all_gather_strings  # Horovod's own for objects would unpickle
+    addresses, key, mesh, reason = find_addresses(allgather, _own_host()), generate_key(allgather), None, ""
     try:
-        mesh = Mesh(rank, addresses, _START_S)
+        mesh = Mesh(rank, addresses, _START_S, key)
     except OSError as error:
         reason = str(error)
-    reasons = hvd.allgather_object(reason)
+    reasons = allgather(reason)
     if not any(reasons):
         return mesh
     if mesh is not None:

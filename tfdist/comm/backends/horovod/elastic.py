@@ -1,8 +1,8 @@
 """Elastic Horovod: restarts it among the current ranks."""
 
 import contextlib
+import json
 import os
-import pickle
 import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -41,7 +41,7 @@ class ElasticHorovod:
         control, here = self._control, self._mesh.own_address()
         control.connect(ranks)
         with _rendezvous_server(ranks) if control.rank == 0 else contextlib.nullcontext(0) as port:
-            where = pickle.loads(control.broadcast_bytes(pickle.dumps((here, port))))
+            where = json.loads(control.broadcast_bytes(json.dumps((here, port)).encode()))
             with _environment(self._settings(here, *where)):
                 self._init()
             control.all_gather_array(np.zeros(1, np.int8))  # a barrier before the server stops

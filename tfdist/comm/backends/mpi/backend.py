@@ -16,7 +16,7 @@ from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.p2p.transport import DEFAULT_CHUNK_BYTES
 from tfdist.comm.backends.tcp.backend import connect_members
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.ports import find_addresses
+from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import LaunchError
 
@@ -52,7 +52,8 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     # A failing rank would wait in MPI_Finalize for the others, which could not see that it has failed.
     mpi4py.rc.finalize = False
     mpi = _import_mpi()
-    mesh = connect_members(dataclasses.replace(launch, addresses=find_addresses(mpi.COMM_WORLD.allgather)))
+    allgather = MpiControlPlane(mpi.COMM_WORLD).all_gather_strings  # mpi4py's own for objects would unpickle
+    mesh = connect_members(dataclasses.replace(launch, addresses=find_addresses(allgather)), generate_key(allgather))
     control = TcpControlPlane(TcpTransport(mesh))
     transport = ElasticMpiTransport(mpi, mesh, control)
     backend = HostBackend("mpi", control, transport)

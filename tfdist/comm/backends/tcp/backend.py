@@ -51,10 +51,10 @@ def _create_backend(mesh: Mesh, ranks: Sequence[int] | None = None) -> HostBacke
     return HostBackend("tcp", TcpControlPlane(TcpTransport(mesh, ranks)), TcpTransport(mesh, ranks))
 
 
-def connect_members(launch: Launch | None) -> ElasticMesh:
+def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
     """Connects the mesh of an elastic job. If a rank does not start, it exits so that our launcher may restart the job."""
     try:
-        mesh = cast(ElasticMesh, _mesh(launch, is_elastic=True))
+        mesh = cast(ElasticMesh, _mesh(launch, key, is_elastic=True))
     except TimeoutError as error:
         if not os.environ.get(MIN_RANKS):
             raise
@@ -65,11 +65,11 @@ def connect_members(launch: Launch | None) -> ElasticMesh:
 
 
 @functools.cache
-def _mesh(launch: Launch | None, *, is_elastic: bool = False) -> Mesh:
+def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> Mesh:
     """One mesh a process, whatever the number of strategies, since it holds the process's port."""
     if launch is None or not launch.addresses:
         raise InvalidArgumentError("Ranks find each other by TF_CONFIG, which `tfdist run --launcher tensorflow` sets.")
-    given = launch.rank, launch.addresses, _seconds("TFDIST_START_TIMEOUT_S", 30.0)  # as horovodrun's
+    given = launch.rank, launch.addresses, _seconds("TFDIST_START_TIMEOUT_S", 30.0), key  # as horovodrun's
     if not is_elastic:
         return Mesh(*given)
     return ElasticMesh(*given, is_joining=bool(os.environ.get(JOINING)), silence_s=_seconds(SILENCE, 15.0))

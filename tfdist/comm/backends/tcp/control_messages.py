@@ -7,6 +7,9 @@ import struct
 from collections.abc import Mapping
 from typing import Any
 
+from tfdist.errors import CommunicationError
+
+MAX_BYTES = 2**24
 Message = dict[str, Any]
 _LENGTH = struct.Struct("!I")
 
@@ -18,18 +21,35 @@ def send_message(connection: socket.socket, message: Message) -> None:
 
 
 def receive_message(connection: socket.socket) -> Message:
-    """Waits for a message; raises `OSError` likewise."""
-    (length,) = _LENGTH.unpack(_receive_exactly(connection, _LENGTH.size))
-    return json.loads(_receive_exactly(connection, length))
+    """Waits for a message; raises `OSError` likewise, and if it is malformed or too long."""
+    buffer = bytearray()
+    while (message := receive_part(connection, buffer)) is None:
+        pass
+    return message
 
 
-def _receive_exactly(connection: socket.socket, length: int) -> bytes:
-    data = b""
-    while len(data) < length:
-        if not (part := connection.recv(length - len(data))):
-            raise ConnectionError("the peer has closed the connection")
-        data += part
-    return data
+def receive_part(connection: socket.socket, buffer: bytearray, max_bytes: int = MAX_BYTES) -> Message | None:
+    """Reads once into `buffer`; when that completes a message, empties it and returns the message."""
+    if not (part := connection.recv(min(_missing_bytes(buffer, max_bytes), 2**16))):
+        raise ConnectionError("the peer has closed the connection")
+    buffer += part
+    if _missing_bytes(buffer, max_bytes):
+        return None
+    try:
+        message = json.loads(buffer[_LENGTH.size :])
+    except (ValueError, RecursionError):
+        message = None
+    if not isinstance(message, dict):
+        raise CommunicationError("A control message must be a JSON object.", start=bytes(buffer[:32]))
+    buffer.clear()
+    return message
+
+
+def _missing_bytes(buffer: bytearray, max_bytes: int) -> int:
+    length: int = _LENGTH.unpack_from(buffer)[0] if len(buffer) >= _LENGTH.size else 0
+    if length > max_bytes:
+        raise CommunicationError(f"A control message may have {max_bytes} bytes.", length=length)
+    return _LENGTH.size + length - len(buffer)
 
 
 def readable(connections: Mapping[int, socket.socket], timeout_ms: int) -> list[int]:

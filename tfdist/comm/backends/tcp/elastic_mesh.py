@@ -43,7 +43,7 @@ class ElasticMesh(Mesh):
     with the quorum continues. An evicted rank receives "out".
 
     Args:
-        rank, addresses, timeout_s: See `Mesh`.
+        rank, addresses, timeout_s, key: See `Mesh`.
         is_joining: Whether the job is already running.
         silence_s: How long a machine may be unreachable before it counts as lost.
 
@@ -56,7 +56,14 @@ class ElasticMesh(Mesh):
     pause_s = 0.005  # short, since a running job is waiting
 
     def __init__(
-        self, rank: int, addresses: Sequence[str], timeout_s: float, *, is_joining: bool = False, silence_s: float = 15.0
+        self,
+        rank: int,
+        addresses: Sequence[str],
+        timeout_s: float,
+        key: str = "",
+        *,
+        is_joining: bool = False,
+        silence_s: float = 15.0,
     ) -> None:
         self.epoch, self.is_broken, self._is_evicted = 0, False, False
         self.is_joining, self._silence_s = is_joining, silence_s
@@ -69,7 +76,7 @@ class ElasticMesh(Mesh):
         if self._alarm is not None:
             self._alarm.register(self._wakeup_reader, select.EPOLLIN)
             self.alarm = self._alarm.fileno()
-        super().__init__(rank, addresses, timeout_s)
+        super().__init__(rank, addresses, timeout_s, key)
         self.join_requests = JoinRequests(self._accepted)
 
     def _rendezvous(self, timeout_s: float) -> dict[int, socket.socket]:
@@ -129,7 +136,7 @@ class ElasticMesh(Mesh):
 
     def own_port(self) -> int:
         """The port on which this process listens."""
-        return int(self._listener.getsockname()[1])
+        return self._listener.port
 
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
         """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.reconfigure`.

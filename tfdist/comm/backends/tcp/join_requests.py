@@ -1,13 +1,18 @@
 """Requests of workers that want to join a running job."""
 
 import contextlib
+import re
 import socket
+import weakref
 from collections.abc import Iterable, Mapping
 
-from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_message, send_message
+from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_part, send_message
+from tfdist.errors import CommunicationError
 
 JOIN_CHANNEL = 2**32 - 1
 _TIMEOUT_S = 20.0
+_MAX_BYTES = 1024
+_ADDRESS = re.compile(r"[\w.:%\[\]-]+:[0-9]{1,5}")
 
 
 class JoinRequests:
@@ -16,6 +21,7 @@ class JoinRequests:
     def __init__(self, accepted: dict[tuple[int, int], socket.socket]) -> None:
         self._accepted = accepted
         self._questions: dict[int, str] = {}
+        self._buffers: weakref.WeakKeyDictionary[socket.socket, bytearray] = weakref.WeakKeyDictionary()
         self.ready: dict[str, str] = {}
         """The address of each worker that is ready to be admitted, by its mesh rank."""
 
@@ -24,15 +30,11 @@ class JoinRequests:
         asking = {rank: connection for (channel, rank), connection in list(self._accepted.items()) if channel == JOIN_CHANNEL}
         for rank in readable(asking, 0):
             try:
-                asking[rank].settimeout(_TIMEOUT_S)
-                message = receive_message(asking[rank])
+                self._read(rank, asking[rank])
+            except BlockingIOError:
+                pass  # training does not wait for the rest of a request
             except OSError:
-                self._forget(rank)  # the worker has exited
-                continue
-            if "address" in message:
-                self.ready[str(rank)] = message["address"]
-            else:
-                self._questions[rank] = message["ask"]
+                self._forget(rank)  # the worker has exited, or its request is malformed
         for rank in [rank for rank, name in self._questions.items() if name in known]:
             self._send(rank, {"answer": known[self._questions.pop(rank)]})
         return bool(self.ready)
@@ -43,8 +45,20 @@ class JoinRequests:
             self._send(int(rank), membership)
             self._forget(int(rank))
 
+    def _read(self, rank: int, connection: socket.socket) -> None:
+        connection.setblocking(False)
+        while (message := receive_part(connection, self._buffers.setdefault(connection, bytearray()), _MAX_BYTES)) is None:
+            pass
+        if isinstance(address := message.get("address"), str) and _ADDRESS.fullmatch(address):
+            self.ready[str(rank)] = address
+        elif isinstance(name := message.get("ask"), str):
+            self._questions[rank] = name
+        else:
+            raise CommunicationError("A request must have an address or a question.", request=message)
+
     def _send(self, rank: int, message: Message) -> None:
         with contextlib.suppress(OSError):  # the worker has exited, which is noticed later
+            self._accepted[JOIN_CHANNEL, rank].settimeout(_TIMEOUT_S)
             send_message(self._accepted[JOIN_CHANNEL, rank], message)
 
     def _forget(self, rank: int) -> None:

@@ -1,32 +1,25 @@
 """A full mesh of TCP connections between the ranks of a job, each authenticated both ways by the job's shared secret."""
 
 import contextlib
-import errno
-import hashlib
-import hmac
-import logging
 import math
 import os
 import resource
 import socket
 import struct
-import threading
 import time
 import zlib
 from collections.abc import Collection, Iterable, Sequence
 
 from tfdist.cluster.launch import secret
 from tfdist.comm.backends.tcp.control_messages import readable
+from tfdist.comm.backends.tcp.handshake import call, HANDSHAKE_S, ServerHandshake
+from tfdist.comm.backends.tcp.listener import bind, Listener, NO_FILES_LEFT
 from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.errors import CommunicationError
 
-_log = logging.getLogger(__name__)
-
 _HELLO = struct.Struct("!8sIII")
 _MAGIC = b"tfdist 1"
-_NONCE_BYTES, _PROOF_BYTES = 16, 32
-_CONNECT_S, _HANDSHAKE_S = 2.0, 20.0  # a busy process answers late
-_NO_FILES_LEFT = (errno.EMFILE, errno.ENFILE)
+_CONNECT_S = 2.0
 _MAX_FILES = 2**16
 
 
@@ -44,6 +37,7 @@ class Mesh:
         rank: This process's rank, from 0.
         addresses: The host:port of each rank.
         timeout_s: How long to wait for all ranks to start.
+        key: The job's key, unless TFDIST_KEY sets one.
 
     Attributes:
         alarm: A file descriptor that becomes readable when `check_peers` should be called, or None.
@@ -55,17 +49,15 @@ class Mesh:
     patience_s = math.inf
     pause_s = 0.05
 
-    def __init__(self, rank: int, addresses: Sequence[str], timeout_s: float) -> None:
+    def __init__(self, rank: int, addresses: Sequence[str], timeout_s: float, key: str = "") -> None:
         self.rank, self.size = rank, len(addresses)
         self._addresses = dict(enumerate(addresses))
-        self._job, self._secret = zlib.crc32(" ".join(addresses).encode()), secret(os.environ).encode()
+        self._job, self._secret = zlib.crc32(" ".join(addresses).encode()), (secret(os.environ) or key).encode()
         self._next_channel = 0
         self._accepted: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
-        self._failure: OSError | None = None
         _raise_file_limit()
-        self._listener = _listen(addresses[rank])
-        threading.Thread(target=self._accept_loop, daemon=True, name="tfdist-answer").start()
+        self._listener = Listener(bind(rank, addresses, has_key=bool(self._secret)), self._greet, self._admit)
         self._watched: dict[int, socket.socket] = {}
         try:
             self._watched = self._rendezvous(timeout_s)
@@ -96,8 +88,8 @@ class Mesh:
             if not (missing := sorted(wanted - found.keys())):
                 self._next_channel += 1
                 return found
-            if self._failure is not None:
-                raise self._failure
+            if self._listener.failure is not None:
+                raise self._listener.failure
             if time.monotonic() > end_s:
                 # Ranks that connected and left again have timed out too, and are not to blame.
                 raise TimeoutError(
@@ -135,8 +127,8 @@ class Mesh:
 
     def close(self) -> None:
         """Closes the listener and all connections."""
-        self._listener.shutdown(socket.SHUT_RDWR)  # unblocks the accepting thread
-        for connection in (self._listener, *self._opened, *self._accepted.values()):
+        self._listener.close()
+        for connection in (*self._opened, *self._accepted.values()):
             connection.close()
 
     def describe(self, ranks: Iterable[int]) -> str:
@@ -148,53 +140,27 @@ class Mesh:
         try:
             connection = socket.create_connection(split_address(self._addresses[rank]), timeout=_CONNECT_S)
         except OSError as error:
-            if error.errno in _NO_FILES_LEFT:
+            if error.errno in NO_FILES_LEFT:
                 raise
             return None
         with contextlib.suppress(OSError):
-            connection.settimeout(_HANDSHAKE_S)
+            connection.settimeout(HANDSHAKE_S)
             if call(connection, _HELLO.pack(_MAGIC, self._job, channel, self.rank), self._secret):
                 return _configure(connection)
         connection.close()
         return None
 
-    def _accept_loop(self) -> None:
-        while True:
-            try:
-                connection, _ = self._listener.accept()
-            except OSError as error:
-                if error.errno not in _NO_FILES_LEFT:
-                    return  # closed
-                self._failure = error
-                time.sleep(self.pause_s)
-                continue
-            try:
-                connection.settimeout(_CONNECT_S)
-                hello = connection.recv(_HELLO.size, socket.MSG_WAITALL)
-                magic, job, channel, rank = _HELLO.unpack(hello)
-                # A restarted rank asks for channels that are used up, and must wait until the others restart too.
-                is_known = (magic, job) == (_MAGIC, self._job) and channel >= self._next_channel
-                if is_known and answer(connection, hello, self._secret):
-                    self._accepted[channel, rank] = _configure(connection)
-                    continue
-            except (OSError, struct.error) as error:
-                _log.debug("Rejected a connection that is not from a rank: %s", error)
-            connection.close()
+    def _greet(self, connection: socket.socket) -> ServerHandshake:
+        return ServerHandshake(connection, self._secret, _HELLO.size, self._is_expected)
 
+    def _is_expected(self, hello: bytes) -> bool:
+        magic, job, channel, _ = _HELLO.unpack(hello)
+        # A restarted rank asks for channels that are used up, and must wait until the others restart too.
+        return bool((magic, job) == (_MAGIC, self._job) and channel >= self._next_channel)
 
-def _listen(address: str) -> socket.socket:
-    """Listens on loopback only if the address is local, else on all interfaces."""
-    host, port = split_address(address)
-    try:
-        if host in ("localhost", "::1") or host.startswith("127."):
-            return socket.create_server((host, port), family=socket.AF_INET6 if host == "::1" else socket.AF_INET, backlog=1024)
-        if socket.has_dualstack_ipv6():
-            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
-        return socket.create_server(("", port), backlog=1024)
-    except OSError as error:
-        if error.errno != errno.EADDRINUSE:
-            raise
-        raise OSError(error.errno, f"Another program is using this rank's port. Received: {address}") from error
+    def _admit(self, connection: socket.socket, hello: bytes) -> None:
+        _, _, channel, rank = _HELLO.unpack(hello)
+        self._accepted[channel, rank] = _configure(connection)
 
 
 def _raise_file_limit() -> None:
@@ -228,36 +194,3 @@ def set_options(connection: socket.socket, **options: int) -> None:
     for name, value in options.items():
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def call(connection: socket.socket, hello: bytes, secret: bytes) -> bool:
-    """The client's side of the handshake: sends `hello`, and returns whether both sides have proved the secret, which may be empty.
-
-    ```
-    client    hello, a                       a and b are random nonces
-    server    b
-    client    HMAC(secret, "1" hello a b)    first, or any client would get material for an offline guess
-    server    HMAC(secret, "2" hello a b)
-    ```
-    """
-    mine = os.urandom(_NONCE_BYTES)
-    connection.sendall(hello + mine)
-    theirs = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL)
-    if not theirs:  # the server has closed the connection
-        return False
-    connection.sendall(_prove(secret, b"1" + hello + mine + theirs))
-    return hmac.compare_digest(connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(secret, b"2" + hello + mine + theirs))
-
-
-def answer(connection: socket.socket, hello: bytes, secret: bytes) -> bool:
-    """The server's side, after it has read `hello`; returns whether the client knows the secret."""
-    nonces = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL) + os.urandom(_NONCE_BYTES)
-    connection.sendall(nonces[_NONCE_BYTES:])
-    if not hmac.compare_digest(connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(secret, b"1" + hello + nonces)):
-        return False
-    connection.sendall(_prove(secret, b"2" + hello + nonces))
-    return True
-
-
-def _prove(secret: bytes, text: bytes) -> bytes:
-    return hmac.digest(secret, text, hashlib.sha256)

@@ -1,0 +1,115 @@
+"""Where ranks listen, and that silent or garbled clients on loopback do not disturb them."""
+
+import concurrent.futures
+import contextlib
+import errno
+import random
+import socket
+import tracemalloc
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from tests.comm.backends.tcp.test_elastic_mesh import run
+from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
+from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+from tfdist.comm.backends.tcp.handshake import call
+from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL
+from tfdist.comm.backends.tcp.listener import bind, MAX_PENDING
+from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
+from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
+from tfdist.comm.backends.tcp.transport import TcpTransport
+
+
+def client(mesh):
+    return socket.create_connection(("127.0.0.1", mesh._listener.port), 10)
+
+
+def send_malformed(mesh, count):
+    """Noise, truncated greetings and wrong proofs; each tenth is a malformed request after a valid handshake."""
+    rng = random.Random(mesh.rank)
+    for number in range(count):
+        hello, noise = _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 10 + number), rng.randbytes(rng.randrange(200))
+        data = hello[: rng.choice([0, 9, 20])] + noise
+        with client(mesh) as connection:
+            if number % 10 == 0:
+                assert call(connection, hello, mesh._secret)
+                text = rng.choice([noise, b"[" * 1000, b"7", b"{}", b'{"ask": []}', b'{"address": 1}', b'{"address": "a"}'])
+                data = rng.choice([len(text), len(text), 1001, 2**32 - 1]).to_bytes(4, "big") + text
+            with contextlib.suppress(OSError):  # the rank may have closed it already
+                connection.sendall(data)
+                connection.shutdown(socket.SHUT_WR)
+                while connection.recv(64):
+                    pass
+
+
+def test_a_job_continues_through_10000_malformed_messages():
+    def work(backend, mesh):
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            sent, done = pool.submit(send_malformed, mesh, 5000), 0
+            while done < 2:
+                concurrent.futures.wait([sent], 0.003)
+                assert not mesh.join_requests.answer({})
+                total, done = backend.control.all_reduce_array(np.array([mesh.rank + 1, sent.done()]))
+                assert total == 3
+            sent.result()
+        return mesh.epoch, len(mesh._accepted), len(mesh._listener._pending)
+
+    tracemalloc.start()
+    try:
+        assert run(2, work) == [(0, 0, 0)] * 2
+        assert tracemalloc.get_traced_memory()[1] < 2 * 2**20
+    finally:
+        tracemalloc.stop()
+
+
+def test_silent_clients_delay_nothing():
+    def work(backend, mesh):
+        with contextlib.ExitStack() as stack:
+            silent = [stack.enter_context(client(mesh)) for _ in range(MAX_PENDING + 10)]
+            assert silent[0].recv(1) == b""
+            assert call(silent[-1], _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 9), mesh._secret)
+            for byte in b'\0\0\0\x11{"address":"a:1"}':
+                assert not mesh.join_requests.answer({})
+                silent[-1].sendall(bytes([byte]))
+            while not mesh.join_requests.answer({}):
+                pass
+            return backend.control.all_gather_array(np.array([len(mesh.open(range(2), 10.0))])).tolist()
+
+    assert run(2, work) == [[1, 1]] * 2
+
+
+def test_a_generated_key_is_shared_and_required():
+    def work(first):
+        allgather = TcpControlPlane(TcpTransport(first)).all_gather_strings
+        with contextlib.closing(Mesh(first.rank, find_addresses(allgather), 10.0, generate_key(allgather))) as mesh:
+            with client(mesh) as connection:
+                return allgather(str(call(connection, _HELLO.pack(_MAGIC, mesh._job, 5, 1), b"")))
+
+    assert run_ranks(addresses(2), work) == [["False", "False"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("resolved", "peer", "has_key", "expected"),
+    [
+        (["192.0.2.1", "192.0.2.2"], "b", False, ["192.0.2.1", "192.0.2.2"]),
+        (["192.0.2.1"], "b", True, [""]),
+        (["127.0.1.1"], "a", False, ["127.0.1.1"]),
+        (["127.0.1.1"], "b", False, [""]),
+        (["service"], "b", False, [""]),
+        ([], "b", False, [""]),
+    ],
+)
+def test_where_a_rank_listens(monkeypatch, caplog, resolved, peer, has_key, expected):
+    def create_server(address, **options):
+        if address[0] == "service":
+            raise OSError(errno.EADDRNOTAVAIL, "")
+        bound.append(address[0])
+        return mock.MagicMock()
+
+    bound, found = [], [(socket.AF_INET, 0, 0, "", (each, 1)) for each in resolved]
+    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=[found or socket.gaierror()]))
+    monkeypatch.setattr(socket, "create_server", create_server)
+    bind(0, ["a:1", f"{peer}:2"], has_key=has_key)
+    assert (bound, caplog.text.count("TFDIST_KEY")) == (expected, not has_key)

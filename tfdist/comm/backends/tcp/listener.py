@@ -1,0 +1,153 @@
+"""A rank's listening port: where it is bound, and the thread that accepts connections."""
+
+import contextlib
+import errno
+import logging
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import cast
+
+from tfdist.cluster.launch import KEY
+from tfdist.comm.backends.tcp.handshake import HANDSHAKE_S, ServerHandshake
+from tfdist.comm.backends.tcp.ports import split_address
+
+_log = logging.getLogger(__name__)
+
+NO_FILES_LEFT = (errno.EMFILE, errno.ENFILE)
+MAX_PENDING = 512
+_BACKLOG = 1024
+_POLL_S, _PAUSE_S = 1.0, 0.05
+
+
+class Listener:
+    """Runs all handshakes concurrently in one thread, so that no client waits for a silent one.
+
+    Beyond `MAX_PENDING` handshakes the oldest is dropped; a rank that this happens to connects again.
+
+    Args:
+        servers: Listening sockets with the same port.
+        greet: Starts the handshake of a connection.
+        admit: Takes over an authenticated connection, with its hello.
+
+    Attributes:
+        failure: The error, if the process has run out of file descriptors.
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[socket.socket],
+        greet: Callable[[socket.socket], ServerHandshake],
+        admit: Callable[[socket.socket, bytes], None],
+    ) -> None:
+        self._servers, self._greet, self._admit = servers, greet, admit
+        self.port, self.is_closed = int(servers[0].getsockname()[1]), False
+        self.failure: OSError | None = None
+        self._pending: dict[socket.socket, tuple[ServerHandshake, float]] = {}  # with deadlines, the oldest first
+        self._selector = selectors.DefaultSelector()
+        for server in servers:
+            server.setblocking(False)
+            self._selector.register(server, selectors.EVENT_READ)
+        self._thread = threading.Thread(target=self._run, daemon=True, name="tfdist-answer")
+        self._thread.start()
+
+    def close(self) -> None:
+        """Releases the port, and drops unfinished handshakes."""
+        self.is_closed = True
+        for server in self._servers:
+            with contextlib.suppress(OSError):
+                server.shutdown(socket.SHUT_RDWR)  # wakes the thread
+        self._thread.join()
+        self._selector.close()
+        for each in (*self._servers, *self._pending):
+            each.close()
+
+    def _run(self) -> None:
+        while not self.is_closed:
+            for key, _ in self._selector.select(_POLL_S):
+                if (ready := cast(socket.socket, key.fileobj)) in self._servers:
+                    self._accept(ready)
+                elif ready in self._pending:
+                    self._advance(ready)
+            while self._pending and (len(self._pending) > MAX_PENDING or next(iter(self._pending.values()))[1] < time.monotonic()):
+                self._release(next(iter(self._pending))).close()
+
+    def _accept(self, server: socket.socket) -> None:
+        try:
+            connection, _ = server.accept()
+        except OSError as error:  # other errors concern one client only
+            if error.errno in NO_FILES_LEFT and self._pending:
+                self._release(next(iter(self._pending))).close()
+            elif error.errno in NO_FILES_LEFT:
+                self.failure = error
+                time.sleep(_PAUSE_S)
+            return
+        connection.setblocking(False)
+        self._pending[connection] = self._greet(connection), time.monotonic() + HANDSHAKE_S
+        self._selector.register(connection, selectors.EVENT_READ)
+
+    def _advance(self, connection: socket.socket) -> None:
+        try:
+            if (hello := self._pending[connection][0].advance()) is not None:
+                self._admit(self._release(connection), hello)
+        except OSError as error:
+            _log.debug("Rejected a connection: %s", error)
+            self._release(connection).close()
+
+    def _release(self, connection: socket.socket) -> socket.socket:
+        if self._pending.pop(connection, None):
+            self._selector.unregister(connection)
+        return connection
+
+
+def bind(rank: int, addresses: Sequence[str], *, has_key: bool) -> list[socket.socket]:
+    """Listens on a rank's address alone if that is loopback or the job has no key, else on all interfaces."""
+    host, port = split_address(addresses[rank])
+    try:
+        if _is_loopback(host):
+            return [
+                socket.create_server((host, port), family=socket.AF_INET6 if host == "::1" else socket.AF_INET, backlog=_BACKLOG)
+            ]
+        if not has_key:
+            servers = _bind_named(host, port, is_one_host=all(split_address(each)[0] == host for each in addresses))
+            if rank == 0 or not servers:
+                _log.warning(
+                    "This job has no key, so whoever reaches its ports can pose as a rank: set %s to the same secret for all "
+                    "processes. Rank %d listens on %s.", KEY, rank,
+                    addresses[rank] if servers else f"all interfaces, since {host} resolves to no external address of this host",
+                )  # fmt: skip
+            if servers:
+                return servers
+        if socket.has_dualstack_ipv6():
+            return [socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG)]
+        return [socket.create_server(("", port), backlog=_BACKLOG)]
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise OSError(error.errno, f"Another program is using this rank's port. Received: {addresses[rank]}") from error
+
+
+def _bind_named(host: str, port: int, *, is_one_host: bool) -> list[socket.socket]:
+    """Listens on each address of a name; on none if the name does not tell where other hosts will connect."""
+    try:
+        found = {address: family for family, *_, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
+    except socket.gaierror:  # Kubernetes publishes a pod's name only once it is ready
+        return []
+    if not is_one_host and any(_is_loopback(str(address[0])) for address in found):  # Debian maps its own name to 127.0.1.1
+        return []
+    servers = []
+    with contextlib.ExitStack() as opened:
+        for address, family in found.items():
+            try:
+                servers.append(opened.enter_context(socket.create_server(address, family=family, backlog=_BACKLOG)))
+            except OSError as error:  # the address of a Kubernetes service or of a NAT gateway is on no interface
+                if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL):
+                    raise
+        opened.pop_all()
+    return servers
+
+
+def _is_loopback(host: str) -> bool:
+    return host in ("localhost", "::1") or host.startswith("127.")
