@@ -3,7 +3,7 @@
 #
 #   sbatch docker/slurm.sbatch train.py --epochs 20
 #
-# Nothing but the environment is needed: tasks find each other by what srun says, and GPUs use NCCL. With `srun --mpi=pmix`, CPUs
+# Nothing but the environment is needed: tasks find each other by what srun says, and GPUs use NCCL. With SLURM_MPI_TYPE=pmix, CPUs
 # use MPI, if Slurm was built with PMIx. For one process a GPU: --ntasks-per-node=8 --gpus-per-node=8. With --gpus-per-task=1,
 # cgroups may keep NCCL from reaching a node's other GPUs directly.
 #SBATCH --job-name=tfdist
@@ -20,6 +20,8 @@ set -euo pipefail
 # The folder of the environment in which tfdist is installed; the same on all nodes.
 readonly environment=${TFDIST_ENVIRONMENT:-.venv}
 export PATH="$environment/bin:$PATH" TF_CPP_MIN_LOG_LEVEL=2
+# Overrides the cluster's MpiDefault.
+export SLURM_MPI_TYPE="${SLURM_MPI_TYPE:-none}"
 
 # --label marks each line with its task.
 exec srun --label --cpu-bind=none python "$@"

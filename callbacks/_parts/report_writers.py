@@ -64,15 +64,20 @@ def draw(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping
     panels = panels_of(list(columns))
     rows = math.ceil(len(panels) / _COLUMNS)
     figure = Figure(figsize=(4 * _COLUMNS, 2.6 * rows), layout="constrained")
-    figure.suptitle(title)
+    figure.suptitle(_literal(title))
     for index, (panel, names) in enumerate(panels):
         axes = figure.add_subplot(rows, _COLUMNS, index + 1)
         for name in names:
-            axes.plot(epochs, columns[name], label=name, marker="." if len(epochs) < 20 else None)
-        axes.set(title=panel, xlabel="epoch")
+            axes.plot(epochs, columns[name], label=_literal(name), marker="." if len(epochs) < 20 else None)
+        axes.set(title=_literal(panel), xlabel="epoch")
         if len(names) > 1:
             axes.legend()
     figure.savefig(path, dpi=110)
+
+
+def _literal(text: str) -> str:
+    """Matplotlib would parse what is between dollar signs as a formula."""
+    return text.replace("$", r"\$")
 
 
 def write_page(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]], remark: str) -> None:

@@ -240,3 +240,10 @@ def test_an_epoch_of_one_step_says_nothing():
 def test_fetch_overhead_is_not_reported():
     assert not input_advice({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
     assert input_advice({"epoch": 0, "step_s": 0.03, "input_s": 0.01})
+
+
+def test_names_are_drawn_as_text(tmp_path):
+    from callbacks._parts.report_writers import draw
+
+    draw(tmp_path / "report.png", "$^$", [1], {"loss $^$": [1.0], "val_loss $^$": [2.0]})
+    assert (tmp_path / "report.png").stat().st_size

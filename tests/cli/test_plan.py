@@ -89,6 +89,7 @@ def test_advice(files):
         (["missing.json", "--network", "network.json"], "There is no such file. Received: model='missing.json'"),
         (["network.json", "--network", "network.json"], "). Received: model='network.json'"),
         (["none.json", "--network", "network.json"], "(it is empty). Received: model='none.json'"),
+        (["model.json", "--plot", "no/plan.png"], "a folder that exists"),
         (["model.txt"], "with sizes in bytes. Received: model='model.txt'."),
         (["model.json", "--hosts", "4"], "--advise. Received: options=['--hosts']"),
         (["broken.keras", "--network", "network.json"], "Keras cannot load this model"),
@@ -172,3 +173,15 @@ def test_settings_that_exceed_the_memory_are_listed(files):
     text = " ".join(run(*argv, "--devices-per-host", 1, "--step-s", 0.01, "--memory-gb", 0.035).output.split())
     assert "Too large for 0.035 GB per host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in text
     assert "PowerSGD is left out" in text
+
+
+@pytest.mark.parametrize(("name", "number"), [("model.json", "4000"), ("network.json", "0.0001")])
+def test_encodings_and_wrong_numbers(files, name, number):
+    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 2, "--json"]
+    text, clean = (files / name).read_text(), json.loads(run(*argv).output)
+    for encoding in ("utf-8-sig", "utf-16"):
+        (files / name).write_text(text, encoding)
+        assert json.loads(run(*argv).output) == clean
+    for wrong in ("NaN", "Infinity", "-4"):
+        (files / name).write_text(text.replace(number, wrong))
+        assert run(*argv).exit_code == 2

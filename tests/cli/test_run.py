@@ -32,7 +32,7 @@ def test_the_command_is_shown_and_not_started():
     assert result.exit_code == 0
     assert "-m tfdist.cli.rank" in result.output
     assert "absent.py --epochs 3\n" in result.output
-    assert "-m tfdist.cli.rank" not in run("-np", "2", "--launcher", "mpirun", "--all-output", "--dry-run", "absent.py").output
+    assert "--job=mpirun,all,25" in run("-np", "2", "--launcher", "mpirun", "--all-output", "--dry-run", "absent.py").output
 
 
 def test_processes_that_share_few_cores_are_called_a_test(monkeypatch):
@@ -68,7 +68,7 @@ def test_json(monkeypatch):
 def test_a_module_and_its_arguments():
     argv = ["--all-output", "--launcher", "horovodrun", "-np", "2", "-m", "package.train", "--epochs", "3"]
     data = json.loads(run("--json", *argv).output)
-    assert data["command"][-6:] == ["2", sys.executable, "-m", "package.train", "--epochs", "3"]
+    assert data["command"][-6:] == ["--job=horovodrun,all,25", sys.executable, "-m", "package.train", "--epochs", "3"]
 
 
 def test_hosts_of_a_file(tmp_path):
@@ -88,6 +88,11 @@ def test_hosts_of_a_file(tmp_path):
         (("--min-np", "1", "--max-np", "4", "-H", "a,b", "x.py"), "only 2 slots"),
         (("-n", "2", "--launcher", "mpirun", "nowhere.py"), "There is no such script: nowhere.py"),
         (("--launcher", "none", "./nowhere"), "./nowhere cannot be started: No such file or directory"),
+        (("--hostfile", os.devnull, "x.py"), "names no host"),
+        (("--hostfile", os.devnull, "-H", "a", "x.py"), "either -H or --hostfile"),
+        (("-np", "100000", "x.py"), "at most 1024 processes"),
+        (("--grace-period", "inf", "x.py"), "grace_period=inf"),
+        (("--launcher", "mpirun", "-H", "2001:db8::1", "--dry-run", "x.py"), "no IPv6"),
         (("--hostfile", "/nowhere/hosts", "x.py"), "No such file or directory: '/nowhere/hosts'"),
     ],
 )

@@ -1,7 +1,8 @@
 import pytest
 
 from tests.errors import refused
-from tfdist.cli.start import choose_launcher, command, forwarded_environ, Job, read_hostfile
+from tfdist.cli.hosts import read_hostfile
+from tfdist.cli.start import choose_launcher, command, forwarded_environ, Job
 from tfdist.errors import InvalidArgumentError
 
 SCRIPT = ("train.py", "--epochs", "3")

@@ -178,7 +178,7 @@ sys.exit(int(sys.argv[1]))
 def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
     """Workers that are still starting are not waited for either."""
     (tmp_path / "script.py").write_text(NOBODY)
-    launch = "import sys; from tfdist.cli import places, workers; places.COOLDOWN_S = 0; sys.exit(workers.main())"
+    launch = "import sys; from tfdist.cli import host_pool, workers; host_pool.COOLDOWN_S = 0; sys.exit(workers.main())"
     command = [sys.executable, "-c", launch, "-np", "1", "--min-np", "1", "--max-np", "3", sys.executable, "script.py", str(code)]
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, timeout=20, check=False)
     assert done.returncode == code

@@ -35,6 +35,9 @@ TWO = {"worker": ["a:1", "b:1"]}
         ({**SLURM, "PMI_RANK": "1", "PMI_SIZE": "2"}, "srun", 1, 2, "tcp"),
         ({"PMI_RANK": "1", "PMI_SIZE": "2"}, "a PMI process manager", 1, 2, "mpi"),
         ({"MV2_COMM_WORLD_RANK": "1", "MV2_COMM_WORLD_SIZE": "2"}, "MVAPICH", 1, 2, "mpi"),
+        ({**SLURM, "PMI_RANK": "3", "PMI_SIZE": "4"}, "a PMI process manager", 3, 4, "mpi"),
+        ({**SLURM, **TORCHRUN, "WORLD_SIZE": "4"}, "torchrun", 1, 4, None),
+        (tf_config("worker", 10, chief=None, worker={"10": "a:1", "2": "b:1"}), "TF_CONFIG", 1, 2, "tcp"),
         (TORCHRUN, "torchrun", 1, 2, None),
         ({"JSM_NAMESPACE_RANK": "1", "JSM_NAMESPACE_SIZE": "2"}, "jsrun", 1, 2, None),
         ({"FLUX_TASK_RANK": "1", "FLUX_JOB_SIZE": "2"}, "flux run", 1, 2, None),
@@ -49,7 +52,8 @@ TWO = {"worker": ["a:1", "b:1"]}
     ],
 )
 def test_launchers(environ, launcher, rank, size, backend):
-    launch = read_launch(environ)
+    with mock.patch("importlib.util.find_spec"):  # mpi4py is installed
+        launch = read_launch(environ)
     assert (launch.launcher, launch.rank, launch.size, launch.backend) == (launcher, rank, size, backend)
 
 
@@ -77,6 +81,9 @@ def test_no_launch(environ):
         ({"TF_CONFIG": "worker"}, {"TF_CONFIG": "worker"}),
         ({"TF_CONFIG": "[1]"}, {"TF_CONFIG": "[1]"}),
         ({"TF_CONFIG": json.dumps({"cluster": TWO})}, {"task": {}}),
+        (tf_config("worker", 0), tf_config("worker", 0)),
+        ({"TF_CONFIG": json.dumps({"Cluster": TWO})}, {"TF_CONFIG": json.dumps({"Cluster": TWO})}),
+        (tf_config("chief", 0, chief=["c:1"], workers=["a:1"]), {"jobs": ["workers"]}),
         (tf_config("worker", 2, **TWO), {"task": {"type": "worker", "index": 2}}),
         (tf_config("worker", 0, worker=["a:1", "a:1"]), {"cluster": {"worker": ["a:1", "a:1"]}}),
         (tf_config("worker", 0, worker=["a:1", "b"]), {"addresses": ["b"]}),
@@ -117,3 +124,8 @@ def test_the_old_name_of_the_tcp_backend_is_a_deprecated_alias():
         with warnings.catch_warnings():
             warnings.simplefilter("error", DeprecationWarning)
             assert create_communicator("tcp", {}).backend.name == "tcp"
+
+
+def test_srun_with_pmix_uses_tcp_without_mpi4py():
+    with mock.patch("importlib.util.find_spec", return_value=None):
+        assert read_launch({**SLURM, "PMIX_RANK": "1", "PMIX_NAMESPACE": "x"}) == read_launch(SLURM)

@@ -12,13 +12,14 @@ import typer
 from tfdist._compat.versions import name_stack
 from tfdist.cli.facts import collect, Facts, Trial
 from tfdist.cli.findings import find
+from tfdist.cli.hosts import read_hosts
 from tfdist.cli.start import Job
 
 _COLOURS = {"failure": "bold red", "warning": "yellow", "note": "dim"}
 
 
 def check(
-    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Also test these hosts, such as a,b.")] = "",
+    hosts: Annotated[list[str] | None, typer.Option("-H", "--hosts", help="Also test these hosts, such as a,b.")] = None,
     interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
     ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
     timeout_s: Annotated[float, typer.Option(min=1, help="How long a launcher may take.")] = 90.0,
@@ -28,8 +29,8 @@ def check(
 
     Exits with code 1 if training on several processes would fail.
     """
-    names = tuple(filter(None, hosts.split(",")))
     try:
+        names = read_hosts(hosts)
         Job(0, names, ("-m", "tfdist.cli.probe"))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error

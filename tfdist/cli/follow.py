@@ -1,39 +1,51 @@
 """Runs a launcher and merges the output of its ranks into one log."""
 
 import codecs
+import math
 import os
 import pathlib
 import select
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import IO
 
 from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
+from tfdist.cli.signals import kill_tree, send, STOP
+from tfdist.cli.start import Job, ssh_command
 from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT
 
 _TIMEOUT_S = 1.0
+_PAUSE_S = 0.05
+_MARGIN_S = 3.0  # for a signal to reach other hosts
+_EXIT_S = 15.0  # for a terminated launcher; horovodrun takes up to 10 s
 
 
-def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str) -> int:
+def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str, job: Job, *, all_output: bool = False) -> int:
     """Runs a launcher whose processes are started by `tfdist.cli.rank`; returns its exit code."""
+    received: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, lambda number, frame: received.append(number))
     process = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, preexec_fn=_preexec, bufsize=0)
-    interrupts = _forward_signals(process)
-    outputs = [Output(launcher), Output(launcher)]
+    outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
     streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
     pumps = [threading.Thread(target=_pump, args=(*stream, process)) for stream in streams]
     for pump in pumps:
         pump.start()
-    code = process.wait(float("inf"))  # so it polls: Python handles a signal only when the main thread wakes
+    code = _wait(process, received, launcher, job, outputs[1])
     for pump in pumps:
         pump.join()
-    if interrupts:
+    if signal.SIGINT in received:
         return 128 + signal.SIGINT
+    if signal.SIGTERM in received and launcher != "tensorflow":
+        return next(filter(None, outputs[1].exited.values()), 128 + signal.SIGTERM)
     if reason := _failure_summary(*outputs, has_failed=code != 0):
         begins_line = all(output.shown[-1:] in ("", "\n") for output in outputs)
         sys.stderr.write(("" if begins_line else "\n") + reason)
@@ -49,25 +61,60 @@ def remove_stale_session() -> None:
 
 
 def _preexec() -> None:
+    if not _has_terminal():
+        os.setsid()  # or a SIGTERM to our process group would have the launcher kill the ranks at once
     end_with_parent()
     remove_stale_session()
 
 
-def _forward_signals(process: subprocess.Popen[bytes]) -> list[int]:
-    """Forwards signals to the launcher; returns the list in which interrupts are recorded."""
-    interrupts: list[int] = []
+def _has_terminal() -> bool:
+    return any(map(os.isatty, range(3)))
 
-    def interrupt(number: int, frame: object) -> None:
-        """A terminal interrupts the launcher too, which a second signal would abort; so it is only terminated if it lingers."""
-        interrupts.append(number)
-        timer = threading.Timer(_TIMEOUT_S, process.terminate)
-        timer.daemon = True
-        timer.start()
 
-    signal.signal(signal.SIGINT, interrupt)
-    for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, lambda number, frame: process.send_signal(number))
-    return interrupts
+def _wait(process: subprocess.Popen[bytes], received: list[int], launcher: str, job: Job, ranks: Output) -> int:
+    """Waits for the launcher's exit code, and acts on signals as they are appended to `received`."""
+    handled, terminate_s, kill_s = 0, math.inf, math.inf
+    while process.poll() is None:
+        time.sleep(_PAUSE_S)
+        now_s = time.monotonic()
+        # Until then a signal would miss some ranks, or kill a launcher that has no handler yet.
+        is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
+        for number in received[handled:]:
+            if number == signal.SIGINT:
+                if not _has_terminal():  # which interrupts the launcher too; a second signal would abort it
+                    process.send_signal(number)
+                terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
+            elif number == signal.SIGTERM and number not in received[:handled]:
+                _signal_ranks(process, number if launcher == "tensorflow" else STOP, launcher, job, ranks)
+                terminate_s = min(terminate_s, now_s + (job.grace_period_s + _MARGIN_S if is_up else 0))
+            elif number != signal.SIGTERM and is_up:
+                _signal_ranks(process, number, launcher, job, ranks)
+            handled += 1
+        if signal.SIGTERM in received and len(ranks.exited) >= job.size:
+            terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
+        if now_s >= kill_s:
+            kill_tree(process.pid)
+        elif now_s >= terminate_s and kill_s == math.inf:
+            process.terminate()
+            kill_s = now_s + _EXIT_S
+    return process.returncode
+
+
+def _signal_ranks(process: subprocess.Popen[bytes], number: int, launcher: str, job: Job, ranks: Output) -> None:
+    """Signals each rank's wrapper through the launcher; or directly, since horovodrun forwards no signal."""
+    if launcher != "horovodrun":
+        process.send_signal(number)
+        return
+    remote: dict[str, list[str]] = {}
+    for rank in set(ranks.started) - set(ranks.exited):
+        pid, host, address = ranks.started[rank]
+        if host == socket.gethostname():
+            send(pid, number)
+        else:
+            remote.setdefault(address, []).append(str(pid))
+    for address, pids in remote.items():
+        argv = ssh_command(job, address, f"kill -s {signal.Signals(number).name.removeprefix('SIG')} {' '.join(pids)}")
+        threading.Thread(target=subprocess.run, args=(argv,), kwargs={"stdin": subprocess.DEVNULL}, daemon=True).start()
 
 
 def _pump(source: IO[bytes], target: IO[str], output: Output, process: subprocess.Popen[bytes]) -> None:

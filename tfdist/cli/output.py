@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 MAX_LINES = 60  # the last ones of a failing rank
 _MARKER = "\x02"
 _REPORT_LINE = re.compile(f"{_MARKER}(\\d+):([^{_MARKER}\n]*)\n?")
+_STARTED = re.compile(rf"{_MARKER}started (\d+) ([1-9]\d*) (\S+) (\w\S*)")
+_EXITED = re.compile(rf"{_MARKER}exited (\d+) (\d+)")
 _PREFIX = re.compile(r"\[(?:\d+,)?\d+\]<(?:stdout|stderr)>:")  # horovodrun's
 _ERROR = re.compile(r"[\w.]*(Error|Exception|Interrupt|Exit)\b")
 # The launchers' own failure messages, which ours replace: mpirun prints a box between two rules, horovodrun a traceback.
@@ -28,10 +30,18 @@ def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> byte
     return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(errors="replace")
 
 
+def encode_event(rank: int, event: str, *values: object) -> bytes:
+    """Encodes that a rank has "started", with its wrapper's process id, host name and ssh address, or "exited", with its code."""
+    return f"{_MARKER}{event} {rank} {' '.join(map(str, values))}\n".encode()
+
+
 class Output:
     """Splits one output stream of a launcher into text to show, failure reports and the launcher's own messages."""
 
-    def __init__(self, launcher: str) -> None:
+    def __init__(self, launcher: str, *, keeps_prefixes: bool = False) -> None:
+        self._keeps_prefixes = keeps_prefixes
+        self.started: dict[int, tuple[int, str, str]] = {}  # the values of `encode_event`, by rank
+        self.exited: dict[int, int] = {}
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
         self._partial, self._begins_line = "", True
         self._rule, self._in_launcher_message = "", False
@@ -61,6 +71,8 @@ class Output:
         begins, self._begins_line = self._begins_line, True
         for rank, text in _REPORT_LINE.findall(line):
             self.failures.setdefault(int(rank), []).append(text)
+        self.started |= {int(rank): (int(pid), host, address) for rank, pid, host, address in _STARTED.findall(line)}
+        self.exited |= {int(rank): int(code) for rank, code in _EXITED.findall(line)}
         line, marker, _ = line.partition(_MARKER)
         if not begins or (marker and not line):
             return line
@@ -72,7 +84,7 @@ class Output:
         if self._in_launcher_message:
             self.launcher_lines.append(line)
             return ""
-        return line[prefix.end() :] if prefix else line
+        return line[prefix.end() :] if prefix and not (self._keeps_prefixes and line[prefix.end() :]) else line
 
     def _filter_mpi(self, line: str) -> str:
         """Holds a rule back until the next line shows whether it is mpirun's or the script's."""

@@ -1,53 +1,7 @@
-"""The hosts on which an elastic job may start more workers."""
+"""The former name of `host_pool`."""
 
-import dataclasses
-import logging
-import subprocess
-from collections import Counter
-from collections.abc import Iterable, Mapping
+import sys
 
-from tfdist.cli.start import Job
+from tfdist.cli import host_pool
 
-_log = logging.getLogger(__name__)
-
-COOLDOWN_S = 10.0
-"""The cooldown of a host after a worker has failed on it; it doubles with each failure."""
-_TIMEOUT_S = 10.0
-
-
-@dataclasses.dataclass
-class HostPool:
-    """The slots, failure counts and cooldowns of the hosts."""
-
-    slots: dict[str, int]
-    failures: Counter[str] = dataclasses.field(default_factory=Counter)
-    cooldown_until_s: dict[str, float] = dataclasses.field(default_factory=dict)
-
-    def note_failure(self, host: str, now_s: float) -> None:
-        """Starts a host's cooldown."""
-        self.cooldown_until_s[host] = now_s + COOLDOWN_S * 2 ** self.failures[host]
-        self.failures[host] += 1
-
-    def next(self, running: Iterable[str], now_s: float) -> str | None:
-        """The available host with the most free slots, or None; `running` has the host of each running worker."""
-        used = Counter(running)
-        free = {host: slots - used[host] for host, slots in self.slots.items() if self.cooldown_until_s.get(host, now_s) <= now_s}
-        return max((host for host in free if free[host] > 0), key=lambda host: free[host], default=None)
-
-
-def discover(script: str, previous: Mapping[str, int]) -> dict[str, int]:
-    """Runs a host discovery script, as horovodrun does; returns the previous hosts if it fails."""
-    try:
-        done = subprocess.run([script], capture_output=True, text=True, timeout=_TIMEOUT_S, check=True)
-        return dict(Job(0, tuple(done.stdout.split()), ("",)).slots)
-    except (OSError, subprocess.SubprocessError, ValueError) as error:
-        _log.warning("The host discovery script %s failed, so the job keeps its hosts: %s", script, error)
-        return dict(previous)
-
-
-def first_hosts(script: str, processes: int, min_processes: int, max_processes: int) -> tuple[tuple[str, ...], int]:
-    """The hosts discovered at the start of a job, and how many workers to start; more join when slots appear."""
-    slots = discover(script, {})
-    total = sum(slots.values())
-    count = min(processes or max_processes, total) if total >= min_processes else processes
-    return tuple(f"{name}:{size}" for name, size in slots.items()), count
+sys.modules[__name__] = host_pool

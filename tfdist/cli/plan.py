@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import math
 import os
 import pathlib
 from typing import Annotated
@@ -13,6 +14,7 @@ from tfdist._compat.deprecated import warn_of_fusion_bytes
 from tfdist.cli import reports
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network
+from tfdist.cluster.launch import read_launch
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import Job
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
@@ -63,6 +65,13 @@ def plan(
     sections: dict[str, reports.Report] = {}
     try:
         check_model(model)
+        for number in (gbit_per_s, mtbf_h, checkpoint_s, restart_s, pause_s, step_s, spread_s, memory_gb):
+            if not math.isfinite(number or 0):
+                raise InvalidArgumentError("The options take finite numbers.", value=number)
+        launch = read_launch(os.environ)
+        for path in () if launch and launch.rank else (save_network, plot):  # other hosts need not have the folder
+            if path is not None and (path.is_dir() or not path.parent.is_dir()):
+                raise InvalidArgumentError("An output must be a file in a folder that exists.", path=str(path))
         if plot is not None and importlib.util.find_spec("matplotlib") is None:
             raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
         for_advice = {"--hosts": None if pipeline else hosts, "--memory-gb": memory_gb, "--slots": slots}

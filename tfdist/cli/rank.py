@@ -3,9 +3,13 @@
 rank 0    the script writes to the terminal
 others    its last lines are reported if it fails; warnings that it waits for other ranks are shown at once;
           it writes to the terminal once all lower ranks are lost
+
+An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above, "all" to show every rank's output,
+or "exec" to become the script, with a child as its supervisor.
 """
 
 import collections
+import contextlib
 import ctypes
 import os
 import re
@@ -18,8 +22,9 @@ import threading
 import time
 from typing import IO
 
-from tfdist.cli.output import encode_failure, MAX_LINES
-from tfdist.cluster.launch import FAILED_AFTER, Launch, LEFT_OUT, read_launch, SAVES
+from tfdist.cli.output import encode_event, encode_failure, MAX_LINES
+from tfdist.cli.signals import GRACE_PERIOD_S, Supervisor
+from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES
 
 _LINE_LENGTH = 2_000
 _GRACE_S = 0.5  # when this process exits, mpirun kills rank 0, which may be about to print the same error
@@ -31,48 +36,63 @@ def main() -> None:
     """Runs the command in `sys.argv`, and exits with its code."""
     launch = read_launch(os.environ)
     rank = launch.rank if launch else 0
-    stdout, stderr = (subprocess.PIPE, subprocess.STDOUT) if rank else (None, None)
+    argv = sys.argv[1:]
+    launcher, mode, grace_period = "", "first", str(GRACE_PERIOD_S)
+    if argv[0].startswith("--job="):
+        launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
+    script = os.getpid()
+    if mode == "exec" and os.fork():
+        os.execvp(argv[0], argv)
+    # mpirun signals the whole process group, and so the script too.
+    supervisor = Supervisor(float(grace_period), forwards_user_signals=launcher != "mpirun")
+    end_with_parent(signal.SIGCONT)  # if stopped along with its script, it must wake up to kill it
+    reports_events = launcher in ("mpirun", "horovodrun")
+    if reports_events:
+        host = socket.gethostname()
+        _report(encode_event(rank, "started", os.getpid(), host, os.environ.get("HOROVOD_HOSTNAME") or host))
+    if mode == "exec":
+        supervisor.watch(script, lambda: os.getppid() == script)
+        return
+    stdout, stderr = (subprocess.PIPE, subprocess.STDOUT) if rank and mode == "first" else (None, None)
     saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")  # a script cannot see its own exit code
     environ = {**os.environ, SAVES: saves}
-    child = subprocess.Popen(sys.argv[1:], env=environ, preexec_fn=end_with_parent, stdout=stdout, stderr=stderr, errors="replace")
-    was_terminated = _forward_signals(child, launch)
+    child = subprocess.Popen(argv, env=environ, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace")
     tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
     reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
-    code = child.wait(float("inf"))  # so it polls: Python handles a signal only when the main thread wakes
+    supervisor.watch(child.pid, lambda: child.poll() is None)
+    code, was_terminated = child.wait(), bool(supervisor.received)
     reader.join(1)  # a child that outlives the script may hold the pipe open
     if code and not was_terminated:
-        sys.stderr.buffer.write(encode_failure(rank, socket.gethostname(), code, list(tail)))
-        sys.stderr.flush()
+        _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
         time.sleep(_GRACE_S if rank else 0)
     if os.path.exists(saves):
         os.remove(saves)
         code = FAILED_AFTER if code not in (0, LEFT_OUT) and not was_terminated else code
-    sys.exit(code if code >= 0 else 128 - code)
+    code = code if code >= 0 else 128 - code
+    if reports_events:
+        _report(encode_event(rank, "exited", code))
+    if code:
+        supervisor.linger()
+    sys.exit(code)
 
 
-def end_with_parent() -> None:
-    """Has Linux terminate this process when its parent dies, even by SIGKILL."""
+def end_with_parent(number: int = signal.SIGTERM) -> None:
+    """Has Linux signal this process when its parent dies, even by SIGKILL."""
     if sys.platform == "linux":
         pr_set_pdeathsig = 1
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
+        ctypes.CDLL(None).prctl(pr_set_pdeathsig, number)
 
 
-def _forward_signals(child: subprocess.Popen[str], launch: Launch | None) -> list[int]:
-    """Forwards signals to the script; returns the list in which terminating ones are recorded."""
-    received: list[int] = []
+def kill_with_parent() -> None:
+    """Like `end_with_parent`, for a script, which may be stopped or ignore SIGTERM."""
+    end_with_parent(signal.SIGKILL)
 
-    def end(number: int, frame: object) -> None:
-        received.append(number)
-        child.send_signal(number)
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, end)
-    # Slurm asks a script to checkpoint with these. Other launchers than ours send them to the script themselves.
-    is_ours = launch is not None and launch.backend == "tcp"
-    for number in (signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, lambda number, frame: child.send_signal(number) if is_ours else None)
-    return received
+def _report(data: bytes) -> None:
+    with contextlib.suppress(OSError):  # the launcher is gone
+        sys.stderr.buffer.write(data)
+        sys.stderr.flush()
 
 
 def _collect_tail(stream: IO[str] | None, tail: collections.deque[str]) -> None:

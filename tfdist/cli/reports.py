@@ -176,6 +176,7 @@ def draw(reduce_s: Times, model: str, path: pathlib.Path) -> None:
         points = [(ranks, times_s[name]) for ranks, times_s in reduce_s.items() if name in times_s]
         panel.plot(*zip(*points, strict=True), marker="o", markersize=3, label=name)
     panel.set(yscale="log", xlabel="devices", ylabel="predicted time, s", title=f"Gradient all-reduce of {model}")
+    panel.title.set_parse_math(False)
     panel.set_xscale("log", base=2)
     panel.legend()
     figure.savefig(path, dpi=120)

@@ -13,9 +13,12 @@ from typing import Annotated
 
 import typer
 
-from tfdist.cli.follow import follow, remove_stale_session
-from tfdist.cli.places import first_hosts
-from tfdist.cli.start import choose_launcher, command, Job, read_hostfile, remarks, script_argv
+from tfdist.cli.follow import follow
+from tfdist.cli.host_pool import first_hosts
+from tfdist.cli.hosts import read_hostfile, read_hosts
+from tfdist.cli.signals import GRACE_PERIOD_S
+from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
+from tfdist.cli.text import decode
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.driver import count_gpus
 from tfdist.cluster.launch import KEY
@@ -39,7 +42,9 @@ def run(
     patience_s: Annotated[
         float, typer.Option("--drop-slow-s", min=0, help="With --min-np: drop a worker that stalls the others for so many seconds.")
     ] = 0,
-    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")] = "",
+    hosts: Annotated[
+        list[str] | None, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")
+    ] = None,
     hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file of hosts, one per line: a slots=2.")] = None,
     launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
     interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
@@ -47,23 +52,26 @@ def run(
     all_output: Annotated[bool, typer.Option("--all-output", help="Show the output of every rank, not only rank 0.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the command and exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the command as JSON and exit.")] = False,
+    grace_period: Annotated[float, typer.Option(min=0, help="Seconds that ranks have from SIGTERM to SIGKILL.")] = GRACE_PERIOD_S,
 ) -> None:
     """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
 
     tfdist run -np 2 train.py --epochs 3
     """
     try:
-        names = read_hostfile(hostfile.read_text()) if hostfile else tuple(filter(None, hosts.split(",")))
-        names = names or read_allocation(os.environ, processes)
+        names = _given_hosts(hosts, hostfile) or read_allocation(os.environ, processes)
         if host_script and not names:
             names, processes = first_hosts(host_script, processes, min_processes, max_processes)
-        job = Job(processes, names, tuple(argv), interface, ssh_port, min_processes, max_processes, host_script, patience_s)
+        job = Job(
+            processes, names, tuple(argv), interface, ssh_port, min_processes, max_processes, host_script, patience_s, grace_period
+        )
         chosen = choose(job, launcher)
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
-    follows = chosen != "none" and not all_output and not (chosen == "mpirun" and job.min_processes)
-    rank_argv = ("-m", "tfdist.cli.rank", *script_argv(job.argv, sys.executable))
+    mode = "exec" if chosen == "mpirun" and job.min_processes else "all" if all_output else "first"
+    follows = chosen != "none"
+    rank_argv = ("-m", "tfdist.cli.rank", f"--job={chosen},{mode},{grace_period:g}", *script_argv(job.argv, sys.executable))
     start, variables = job_command(dataclasses.replace(job, argv=rank_argv) if follows else job, chosen)
     if as_json:
         typer.echo(json.dumps({"launcher": chosen, "processes": job.size, "command": start, "environ": variables}, indent=1))
@@ -83,11 +91,21 @@ def run(
         raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
     try:
         if follows:
-            sys.exit(follow(start, environ, chosen))
-        remove_stale_session()
+            sys.exit(follow(start, environ, chosen, job, all_output=all_output))
         os.execvpe(start[0], start, environ)
     except OSError as error:
         raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
+
+
+def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tuple[str, ...]:
+    names = read_hosts(hosts)
+    if hostfile is None:
+        return names
+    if names:
+        raise InvalidArgumentError("Give either -H or --hostfile.", hosts=names, hostfile=str(hostfile))
+    if not (names := read_hostfile(decode(hostfile.read_bytes()), str(hostfile))):
+        raise InvalidArgumentError("The host file names no host: write one per line, as: a slots=2.", hostfile=str(hostfile))
+    return names
 
 
 def job_command(job: Job, launcher: str) -> tuple[list[str], dict[str, str]]:
@@ -143,6 +161,9 @@ def choose(job: Job, launcher: str) -> str:
     if launcher == "mpirun" and (job.max_processes or job.patience_s):
         message = "mpirun survives lost workers, but cannot add or drop any: omit --launcher, or --max-np and --drop-slow-s."
         raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes, drop_slow_s=job.patience_s)
+    if job.has_ipv6 and launcher != "tensorflow":
+        message = "This launcher takes no IPv6 addresses: use host names, or omit --launcher."
+        raise InvalidArgumentError(message, launcher=launcher, hosts=job.hosts)
     if launcher == "none" and job.size > 1:
         raise InvalidArgumentError("Several processes need a launcher.", launcher=launcher, np=job.size)
     if launcher == "tensorflow" and job.interface:

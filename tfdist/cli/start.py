@@ -1,15 +1,20 @@
 """Builds the command line that launches a job."""
 
-import collections
 import dataclasses
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from tfdist.cli.hosts import split_host
+from tfdist.cli.signals import GRACE_PERIOD_S
 from tfdist.cluster.launch import KEY, MIN_RANKS
 from tfdist.errors import InvalidArgumentError
 
 # Prefixes of the variables that are forwarded to other hosts; horovodrun forwards the whole environment itself.
 _FORWARDED = ("CUDA_", "HOROVOD_", "KERAS_", "LD_LIBRARY_PATH", "NCCL_", "OMP_", "PATH", "PYTHON", "TF_", "TFDIST_", "XLA_")
+_MAX_PER_HOST = 1024
+# Without keep-alives ssh would wait forever for an unreachable host; with these it exits after 30 s.
+_SSH_OPTIONS = "-o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10 -o ServerAliveCountMax=3".split()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,6 +30,7 @@ class Job:
     max_processes: int = 0  # workers are added while it runs, up to so many; 0: none
     host_script: str = ""  # a program that prints the hosts, one per line, as a:2; "" for `hosts`
     patience_s: float = 0.0  # how long a worker may stall the others before it is dropped; 0: forever
+    grace_period_s: float = GRACE_PERIOD_S  # from SIGTERM to SIGKILL
 
     def __post_init__(self) -> None:
         if self.argv[0].startswith("-") and self.argv[0] not in ("-m", "-c"):
@@ -40,10 +46,13 @@ class Job:
             raise InvalidArgumentError("--drop-slow-s needs --min-np.", drop_slow_s=self.patience_s)
         if self.host_script and not self.max_processes:
             raise InvalidArgumentError("--host-discovery-script needs --max-np.", host_discovery_script=self.host_script)
-        for host in self.hosts:
-            name, _, slots = host.partition(":")
-            if not name or (slots and not (slots.isdecimal() and int(slots))):
-                raise InvalidArgumentError("A host is a name, or a name and its number of slots, as a:2.", host=host)
+        if not 0 <= self.grace_period_s < math.inf or math.isnan(self.patience_s):
+            message = "--grace-period and --drop-slow-s are numbers of seconds."
+            raise InvalidArgumentError(message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s)
+        most = max(self.size, 0 if self.host_script else self.max_processes)
+        if max((min(count, most) for _, count in self.slots), default=most) > _MAX_PER_HOST:
+            message = f"A host runs at most {_MAX_PER_HOST} processes: start fewer, or add hosts with -H."
+            raise InvalidArgumentError(message, np=most, hosts=self.hosts)
         total_slots = sum(count for _, count in self.slots)
         wanted = max(self.processes, 0 if self.host_script else self.max_processes)
         if self.hosts and total_slots < wanted:
@@ -54,8 +63,12 @@ class Job:
     def slots(self) -> list[tuple[str, int]]:
         """Each host and its number of slots; hosts without a number share the processes evenly."""
         even = -(-self.processes // len(self.hosts)) if self.hosts else 0
-        pairs = [host.partition(":") for host in self.hosts]
-        return [(name, int(slots) if slots else max(even, 1)) for name, _, slots in pairs]
+        return [(name, slots or max(even, 1)) for name, slots in map(split_host, self.hosts)]
+
+    @property
+    def has_ipv6(self) -> bool:
+        """Whether a host is an IPv6 address, which mpirun and horovodrun would cut at its first colon."""
+        return any(":" in name for name, _ in self.slots)
 
     @property
     def size(self) -> int:
@@ -63,20 +76,9 @@ class Job:
         return self.processes or sum(count for _, count in self.slots) or 1
 
 
-def read_hostfile(text: str) -> tuple[str, ...]:
-    """Parses an MPI hostfile: lines of `a`, `a slots=2` or `a:2`, or one line for each slot; `#` starts a comment."""
-    lines = [line.partition("#")[0].split() for line in text.splitlines()]
-    hosts = []
-    for name, *settings in filter(None, lines):
-        slots = [setting.removeprefix("slots=") for setting in settings if setting.startswith("slots=")]
-        hosts.append(f"{name}:{slots[0]}" if slots else name)
-    pairs = [host.partition(":")[::2] for host in hosts]
-    if len(dict(pairs)) == len(pairs):
-        return tuple(hosts)
-    total = collections.Counter[str]()
-    for name, count in pairs:
-        total[name] += int(count or 1)
-    return tuple(f"{name}:{count}" for name, count in total.items())
+def ssh_command(job: Job, host: str, line: str) -> list[str]:
+    """The command that runs a line of shell on a host."""
+    return ["ssh", *_SSH_OPTIONS, *_set_options({"-p": job.ssh_port}), host.strip("[]"), line]
 
 
 def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
@@ -86,6 +88,8 @@ def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
     """
     if job.min_processes:
         return "tensorflow"  # other launchers end all processes when one fails
+    if job.has_ipv6:
+        return "tensorflow"
     if job.size == 1 and not job.hosts:
         return "none"
     # On GPUs, TensorFlow's NCCL serves every launcher but horovodrun, which has to bring its own.
@@ -123,6 +127,7 @@ def command(
     if launcher == "tensorflow":
         elastic = {"--min-np": job.min_processes, "--max-np": job.max_processes, "--drop-slow-s": job.patience_s}
         options = {"-np": job.size, **elastic, "--host-discovery-script": job.host_script, "-H": hosts, "-p": job.ssh_port}
+        options["--grace-period"] = "" if job.grace_period_s == GRACE_PERIOD_S else str(job.grace_period_s)
         return [program, "-m", "tfdist.cli.workers", *_set_options(options), *script], {}
     if launcher == "horovodrun":
         options = {"-np": job.size, "-H": hosts, "--network-interfaces": job.interface, "-p": job.ssh_port}

@@ -17,11 +17,13 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from tfdist.cli.places import discover, HostPool
-from tfdist.cli.rank import end_with_parent
-from tfdist.cli.start import forwarded_environ, Job
+from tfdist.cli.host_pool import discover, HostPool
+from tfdist.cli.hosts import read_hosts
+from tfdist.cli.rank import end_with_parent, kill_with_parent
+from tfdist.cli.signals import GRACE_PERIOD_S, kill_tree
+from tfdist.cli.start import forwarded_environ, Job, ssh_command
 from tfdist.cluster.launch import (
     FAILED_AFTER,
     JOINING,
@@ -38,27 +40,25 @@ from tfdist.comm.backends.tcp.ports import free_ports
 
 _GRACE_S = 3.0  # for other ranks to report their own failure
 _SAVING_S = 600.0  # for the remaining ranks to checkpoint, when they are too few
+_REMOTE_S = 1.0  # for a signal to take effect on another host
 _PAUSE_S = 0.05
 _DISCOVER_S = 1.0
 _SSH_AT_ONCE, _SSH_PAUSE_S = 8, 1.0  # sshd drops connections when more than 10 logins are pending
 _TERMINATING = (signal.SIGINT, signal.SIGTERM)
 # Every user of a host can read its command lines, so the key is sent through stdin.
-# The remote process ends when ssh does, since that closes its stdin.
+# Each further line names a signal. The remote process ends when ssh does, since that closes its stdin.
 _REMOTE = """cd {folder} 2> /dev/null
 IFS= read -r key
 [ -z "$key" ] || export {key}="$key"
 exec 3<&0
 {command} < /dev/null 3<&- &
 job=$!
-(cat <&3; kill $job) > /dev/null 2>&1 &
+(while read -r name <&3; do kill -s "$name" $job; done; kill $job; kill -s CONT $job; sleep 3; kill -s KILL $job) > /dev/null 2>&1 &
 watch=$!
 wait $job
 code=$?
 kill $watch
 exit $code"""
-
-# Without keep-alives ssh would wait forever for an unreachable host; with these it exits after 30 s.
-_SSH_OPTIONS = "-o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10 -o ServerAliveCountMax=3".split()
 
 
 def main() -> int:
@@ -66,19 +66,20 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Starts processes that find each other by TF_CONFIG.")
     # Each `dest` is a field of `Job`.
     parser.add_argument("-np", dest="processes", type=int, default=0)
-    parser.add_argument("-H", dest="hosts", type=lambda text: tuple(filter(None, text.split(","))), default=())
+    parser.add_argument("-H", dest="hosts", type=lambda text: read_hosts([text]), default=())
     parser.add_argument("-p", dest="ssh_port", type=int, default=0)
     parser.add_argument("--min-np", dest="min_processes", type=int, default=0)
     parser.add_argument("--max-np", dest="max_processes", type=int, default=0)
     parser.add_argument("--host-discovery-script", dest="host_script", default="")
     parser.add_argument("--drop-slow-s", dest="patience_s", type=float, default=0.0)
+    parser.add_argument("--grace-period", dest="grace_period_s", type=float, default=GRACE_PERIOD_S)
     parser.add_argument("argv", nargs=argparse.REMAINDER)
     return Workers(Job(**vars(parser.parse_args()))).run()
 
 
 def _rank_hosts(job: Job) -> list[str]:
     """The host of each rank."""
-    return [name for name, slots in job.slots for _ in range(slots)][: job.size] or ["localhost"] * job.size
+    return [name for name, slots in job.slots for _ in range(min(slots, job.size))][: job.size] or ["localhost"] * job.size
 
 
 def rank_command(
@@ -89,10 +90,9 @@ def rank_command(
     variables = worker_environ(addresses, rank, is_joining=rank >= job.size) | ({LOCAL_SLOT: slot} if slot else {})
     if hosts[rank] in _local_names():
         return list(job.argv), variables
-    port = ["-p", str(job.ssh_port)] if job.ssh_port else []
     settings = [f"{name}={value}" for name, value in sorted((forwarded_environ(os.environ) | variables).items())]
     there = _REMOTE.format(key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv]))
-    return ["ssh", *_SSH_OPTIONS, *port, hosts[rank], there], {}
+    return ssh_command(job, hosts[rank], there), {}
 
 
 def worker_environ(addresses: Sequence[str], index: int, *, is_joining: bool) -> dict[str, str]:
@@ -120,6 +120,7 @@ class Workers:
     def __init__(self, job: Job) -> None:
         self._job, self._stop_signals = job, list[int]()
         self._running: dict[subprocess.Popen[bytes], int] = {}
+        self._parent = os.getppid()
         self._codes: list[int] = []
         self._slots, self._num_slots = dict[int, int](), dict[str, int]()
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
@@ -143,11 +144,11 @@ class Workers:
         while self._running and not self._stop_signals and len(self._running) + self._codes.count(0) >= min_ranks:
             time.sleep(_PAUSE_S)
             self._reap()
-            if self._is_over:
+            if self._is_over and not self._stop_signals:
                 self._stop_joining_workers()
-            elif len(self._running) < self._job.max_processes and self._is_joinable():
+            elif not self._stop_signals and len(self._running) < self._job.max_processes and self._is_joinable():
                 self._add_worker()
-        end_processes(list(self._running), _SAVING_S if self._job.min_processes and not self._stop_signals else _GRACE_S)
+        self._end()
         self._reap()
         if not self._stop_signals and self._codes.count(0) >= min_ranks and FAILED_AFTER not in self._codes:
             return 0
@@ -156,16 +157,29 @@ class Workers:
         code = code or -self._stop_signals[0]
         return code if code >= 0 else 128 - code
 
+    def _end(self) -> None:
+        """Lets the remaining ranks report their failure or checkpoint, or gives them the grace period after SIGTERM."""
+        processes = list(self._running)
+        _wait(processes, _SAVING_S if self._job.min_processes else _GRACE_S, lambda: bool(self._stop_signals))
+        if self._stop_signals[:1] != [signal.SIGTERM]:
+            end_processes(processes, _GRACE_S if self._stop_signals else 0)
+            return
+        # The grace period is cut short when `tfdist run` is killed or interrupted.
+        _wait(processes, self._job.grace_period_s, lambda: os.getppid() != self._parent or signal.SIGINT in self._stop_signals)
+        _wait(processes, _REMOTE_S)
+        for process in processes:
+            _signal_rank(process, signal.SIGKILL)
+        end_processes(processes, _REMOTE_S)
+
     def _start(self, rank: int) -> None:
         argv, variables = rank_command(self._job, self._hosts, self._ports, rank, self._take_slot(rank))
+        preexec = end_with_parent if "tfdist.cli.rank" in argv else kill_with_parent  # the wrapper kills its script
         process = subprocess.Popen(
-            argv, env={**os.environ, **variables}, stdin=subprocess.PIPE, start_new_session=True, preexec_fn=end_with_parent
+            argv, env={**os.environ, **variables}, stdin=subprocess.PIPE, start_new_session=True, preexec_fn=preexec
         )
         self._running[process] = rank
         if argv[0] == "ssh":
-            with contextlib.suppress(OSError):  # ssh has exited, which `_reap` will notice
-                process.stdin.write(f"{secret(os.environ)}\n".encode())  # type: ignore[union-attr]
-                process.stdin.flush()  # type: ignore[union-attr]
+            _send_line(process, secret(os.environ))
 
     def _take_slot(self, rank: int) -> str:
         """The first slot of its host that no running process has; "" where no worker can join."""
@@ -200,7 +214,7 @@ class Workers:
 
     def _listens(self, rank: int) -> bool:
         try:
-            socket.create_connection((peer_names(self._job, self._hosts)[rank], self._ports[rank]), timeout=1).close()
+            socket.create_connection((peer_names(self._job, self._hosts)[rank].strip("[]"), self._ports[rank]), timeout=1).close()
         except OSError:
             return False
         return True
@@ -208,7 +222,7 @@ class Workers:
     def _add_worker(self) -> None:
         now_s = time.monotonic()
         if self._job.host_script and now_s - self._discovered_s > _DISCOVER_S:
-            self._pool.slots = discover(self._job.host_script, self._pool.slots)
+            self._pool.slots = discover(self._job.host_script, self._pool.slots, dict(self._job.slots))
             self._discovered_s = now_s
         host = self._pool.next((self._hosts[rank] for rank in self._running.values()), now_s)
         if host is not None:
@@ -217,23 +231,44 @@ class Workers:
             self._start(len(self._hosts) - 1)
 
     def _forward_signal(self, number: int, frame: object) -> None:
+        if number == signal.SIGTERM and number in self._stop_signals:
+            return
         self._stop_signals.extend([number] if number in _TERMINATING else [])
         for process in self._running:
-            # SIGUSR1 and SIGUSR2, which ask a script to checkpoint, would kill ssh.
-            if number in _TERMINATING or process.args[0] != "ssh":  # type: ignore[index]
-                process.send_signal(number)
+            _signal_rank(process, number)
+            if number in _TERMINATING:
+                _signal_rank(process, signal.SIGCONT)
+
+
+def _signal_rank(process: subprocess.Popen[bytes], number: int) -> None:
+    if process.args[0] == "ssh" and number != signal.SIGINT:  # type: ignore[index]  # a shell's background job ignores SIGINT
+        _send_line(process, signal.Signals(number).name.removeprefix("SIG"))
+    elif number == signal.SIGKILL and process.poll() is None:
+        kill_tree(process.pid)
+    else:
+        process.send_signal(number)
+
+
+def _send_line(process: subprocess.Popen[bytes], line: str) -> None:
+    with contextlib.suppress(OSError):  # ssh has exited, which `_reap` will notice
+        os.write(process.stdin.fileno(), f"{line}\n".encode())  # type: ignore[union-attr]
+
+
+def _wait(processes: Sequence[subprocess.Popen[bytes]], timeout_s: float, gives_up: Callable[[], bool] = lambda: False) -> None:
+    end_s = time.monotonic() + timeout_s
+    while time.monotonic() < end_s and not gives_up() and any(process.poll() is None for process in processes):
+        time.sleep(_PAUSE_S)
 
 
 def end_processes(processes: Sequence[subprocess.Popen[bytes]], patience_s: float) -> None:
     """Waits for the processes to report their failure or checkpoint, then terminates them, then kills them."""
-    for grace_s, number in ((patience_s, signal.SIGTERM), (_GRACE_S, signal.SIGKILL)):
-        end_s = time.monotonic() + grace_s
-        while time.monotonic() < end_s and any(process.poll() is None for process in processes):
-            time.sleep(_PAUSE_S)
-        for process in processes:
-            if process.poll() is None:
-                process.send_signal(number)
+    _wait(processes, patience_s)
     for process in processes:
+        process.terminate()
+    _wait(processes, _GRACE_S)
+    for process in processes:
+        if process.poll() is None:
+            kill_tree(process.pid)
         process.wait()
 
 

@@ -1,6 +1,7 @@
 """Launcher detection: this process's rank and job size, from the environment."""
 
 import dataclasses
+import importlib.util
 import json
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
@@ -97,7 +98,7 @@ _LAUNCHERS = (
 
 def read_launch(environ: Mapping[str, str]) -> Launch | None:
     """Detects the launcher, rank and job size; None if no known launcher's variables are set."""
-    found = next((_read(environ, each) for each in _LAUNCHERS if {each.rank, each.size, *each.needs} <= environ.keys()), None)
+    found = _detect(environ)
     # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there takes precedence.
     is_connected = found is not None and found.size > 1 and found.backend not in (None, "tcp")
     if environ.get("TF_CONFIG") and not is_connected:
@@ -105,6 +106,18 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
     if found is not None and found.size > 1 and found.backend == "tcp":
         return dataclasses.replace(found, addresses=slurm.read_addresses(environ))
     return found
+
+
+def _detect(environ: Mapping[str, str]) -> Launch | None:
+    rows = [each for each in _LAUNCHERS if {each.rank, each.size, *each.needs} <= environ.keys()]
+    if not rows or not rows[0].name.startswith("srun"):
+        return _read(environ, rows[0]) if rows else None
+    # With MpiDefault=pmix, plain srun sets PMIx's variables too.
+    if rows[0].backend == "mpi" and any(each.name == "srun" for each in rows) and not importlib.util.find_spec("mpi4py"):
+        del rows[0]
+    # The ranks of MPICH, Intel MPI and torchrun inherit the variables of the one process per node that srun has started.
+    larger = [each for each in rows if each.name != "srun" and _number(environ, each.size) > _number(environ, rows[0].size)]
+    return _read(environ, (larger or rows)[0])
 
 
 def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
@@ -129,22 +142,44 @@ def _read_tf_config(text: str) -> Launch | None:
     Returns None for a process that trains with no other, such as an evaluator.
     """
     try:
-        values = json.loads(text)
+        values = json.loads(text.lstrip("\ufeff"))
         cluster, task = dict(values.get("cluster") or {}), dict(values.get("task") or {})
     except (AttributeError, TypeError, ValueError) as error:
         raise InvalidArgumentError(f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text) from error
     if cluster.get("ps"):
         raise InvalidArgumentError("Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"])
     kind, index = str(task.get("type")), str(task.get("index"))
-    if not cluster or kind == "evaluator":
+    if kind == "evaluator":
         return None
-    tasks = [(name, str(number)) for name in _TRAINING for number in range(len(cluster.get(name, [])))]
+    if not cluster:
+        is_misspelt = any(isinstance(value, dict) and value.keys() & _TRAINING for name, value in values.items() if name != "job")
+        # A chief beside an empty cluster is how a job of one process is described.
+        is_alone = "cluster" in values and kind in _TRAINING[:2] and index == "0"
+        if is_misspelt or (task.keys() & {"type", "index"} and not is_alone):
+            raise InvalidArgumentError(
+                'TF_CONFIG needs a "cluster" that lists the workers; unset it to train alone.', TF_CONFIG=text
+            )
+        return None
+    if misspelt := [name for name in cluster if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING]:
+        raise InvalidArgumentError(f"The jobs of TF_CONFIG that train are named {', '.join(_TRAINING)}.", jobs=misspelt)
+    addresses = {(name, str(number)): address for name in _TRAINING for number, address in _read_job(name, cluster.get(name))}
+    tasks, workers = list(addresses), list(addresses.values())
     if (kind, index) not in tasks:
         raise InvalidArgumentError("TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster)
-    workers = [address for name in _TRAINING for address in cluster.get(name, [])]
     if len(set(workers)) < len(workers):
         raise InvalidArgumentError("Each task of TF_CONFIG needs a different address.", cluster=cluster)
     if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
         raise InvalidArgumentError("TF_CONFIG must give each task's address as host:port.", addresses=wrong)
     rank = tasks.index((kind, index))
     return Launch("TF_CONFIG", rank, len(workers), "tcp", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
+
+
+def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
+    """The index and address of each task of a job of TF_CONFIG, in order."""
+    if isinstance(tasks, dict) and all(map(str.isdecimal, tasks)):
+        return sorted((int(index), str(address).strip()) for index, address in tasks.items())
+    if isinstance(tasks, list):
+        return [(index, str(address).strip()) for index, address in enumerate(tasks)]
+    if tasks:
+        raise InvalidArgumentError("A job of TF_CONFIG is a list of addresses, or a dictionary of them by index.", **{name: tasks})
+    return []

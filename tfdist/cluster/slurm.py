@@ -42,9 +42,9 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     """
     nodes = expand_nodes(environ["SLURM_STEP_NODELIST"])
     counts = expand_counts(environ["SLURM_STEP_TASKS_PER_NODE"])
-    # The part after a colon is about cores.
-    distribution = environ.get("SLURM_DISTRIBUTION", "block").partition(":")[0]
-    if distribution == "block":
+    # The part after a colon is about cores; packing changes only the counts.
+    distribution = re.split("[:,]", environ.get("SLURM_DISTRIBUTION", ""))[0].lower()
+    if distribution in ("block", "pack", "nopack", "*", ""):
         node_by_rank = [node for node, count in enumerate(counts) for _ in range(count)]
     elif distribution == "cyclic":
         node_by_rank = [node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count]

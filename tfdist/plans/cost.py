@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -39,9 +40,10 @@ class Network:
             links = {name: Link(**values[name]) for name in ("inside", "across")}
             network = cls(**{**values, **links})  # type: ignore[arg-type]
             rates = (network.inside.bytes_per_s, network.across.bytes_per_s, network.add_bytes_per_s, network.chunk_bytes)
-            if min(rates) <= 0 or min(network.inside.latency_s, network.across.latency_s) < 0:
-                raise InvalidArgumentError("rates must be positive and latencies not negative")
-        except (KeyError, TypeError, ValueError) as error:
+            latencies = (network.inside.latency_s, network.across.latency_s)
+            if not all(map(math.isfinite, rates + latencies)) or min(rates) <= 0 or min(latencies) < 0:
+                raise InvalidArgumentError("rates must be positive and latencies not negative, and both finite")
+        except (KeyError, OverflowError, TypeError, ValueError) as error:
             wanted = "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and optionally chunk_bytes"
             raise InvalidArgumentError(f"A network needs {wanted}: {error}.", network=values) from error
         return network

@@ -13,6 +13,7 @@ import rich.markup
 import typer
 
 from tfdist.cli.facts import read_packages
+from tfdist.cli.hosts import read_hosts
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.run import choose, inherited_environ, job_command
 from tfdist.cli.selftest.results import CHECKS, read_result, Result
@@ -25,7 +26,9 @@ _LOG_LINES = 200
 
 def selftest(
     processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Total processes; 0: one per slot of -H.")] = 0,
-    hosts: Annotated[str, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")] = "",
+    hosts: Annotated[
+        list[str] | None, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")
+    ] = None,
     launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
     interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
     ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
@@ -41,7 +44,7 @@ def selftest(
     if unknown := sorted(set(checks) - set(CHECKS)):
         raise typer.BadParameter(f"--only takes {', '.join(CHECKS)}. Received: {', '.join(unknown)}.")
     try:
-        names = tuple(filter(None, hosts.split(",")))
+        names = read_hosts(hosts)
         job = Job(processes, names, ("-m", "tfdist.cli.selftest.rank", *checks), interface, ssh_port)
         chosen = choose(job, launcher)
         report.touch()

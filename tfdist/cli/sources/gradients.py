@@ -10,6 +10,7 @@ import pathlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from tfdist.cli.text import decode
 from tfdist.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -20,10 +21,12 @@ _KINDS = "A model is the name of one in keras.applications, a .keras file, or a 
 
 
 def check_model(model: str) -> None:
-    """Rejects a missing file or an unknown suffix early, before anything slow."""
+    """Rejects a missing file, wrong sizes or an unknown suffix early, before anything slow."""
     path = pathlib.Path(model)
     if path.suffix in _FILES and not path.exists():
         raise InvalidArgumentError("There is no such file.", model=model)
+    if path.suffix == ".json":
+        gradient_shapes(model)
     if path.suffix and path.suffix not in _FILES:
         raise InvalidArgumentError(_KINDS, model=model)
 
@@ -33,11 +36,14 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
     if not model.endswith(".json"):
         return [tuple(variable.shape) for variable in load_model(model).trainable_variables]
     try:
-        shapes: list[tuple[int, ...]] = [(int(size) // 4,) for size in json.loads(pathlib.Path(model).read_text())]
-        if not shapes:
-            raise InvalidArgumentError("it is empty")
-        return shapes
-    except (TypeError, ValueError) as error:
+        sizes = json.loads(decode(pathlib.Path(model).read_bytes()))
+        if not sizes or not isinstance(sizes, list):
+            raise InvalidArgumentError("it is no list" if sizes else "it is empty")
+        for number, size in enumerate(sizes, 1):
+            if isinstance(size, bool) or not 0 <= float(size) < 2**63:
+                raise InvalidArgumentError(f"size {number} is {size}")
+        return [(int(size) // 4,) for size in sizes]
+    except (OverflowError, TypeError, ValueError) as error:
         raise InvalidArgumentError(f"A .json file must list the gradients' sizes in bytes ({error}).", model=model) from error
 
 

@@ -5,6 +5,7 @@ import json
 import pathlib
 from typing import NamedTuple
 
+from tfdist.cli.text import decode
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.p2p.measure import measure_network
@@ -28,11 +29,14 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
     if not path.exists():
         raise InvalidArgumentError("There is no such file; --save-network writes one.", network=str(path))
     try:
-        values = json.loads(path.read_text())
+        values = json.loads(decode(path.read_bytes()))
     except ValueError as error:
         raise InvalidArgumentError(f"--network takes a JSON file from --save-network ({error}).", network=str(path)) from error
     remark = values.pop("remark", "") if isinstance(values, dict) else ""
-    network = Network.from_dict(values)
+    try:
+        network = Network.from_dict(values)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"{path}: {error}") from error
     if gbit_per_s is None:
         return NetworkEstimate(network, remark, 0)
     across = dataclasses.replace(network.across, bytes_per_s=gbit_per_s * 1e9 / 8)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tfdist.cli.places import COOLDOWN_S, discover, first_hosts, HostPool
+from tfdist.cli.host_pool import COOLDOWN_S, discover, first_hosts, HostPool
 
 
 def test_the_cooldown_doubles_with_each_failure():
@@ -19,7 +19,7 @@ def test_the_cooldown_doubles_with_each_failure():
 
 
 def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("tfdist.cli.places._TIMEOUT_S", 0.5)
+    monkeypatch.setattr("tfdist.cli.host_pool._TIMEOUT_S", 0.5)
     script = tmp_path / "hosts.sh"
     script.touch(0o755)
     for text, found in {
@@ -50,3 +50,10 @@ def test_the_first_workers_start_on_discovered_hosts(tmp_path, text, processes, 
     script.touch(0o755)
     script.write_text(f"#!/bin/sh\n{text}\n")
     assert first_hosts(str(script), processes, min_processes, max_processes=6) == found
+
+
+def test_hosts_that_are_discovered_without_slots_keep_theirs(tmp_path):
+    script = tmp_path / "hosts.sh"
+    script.touch(0o755)
+    script.write_text("#!/bin/sh\necho A b; echo 'c # new'\n")
+    assert discover(str(script), {}, {"a": 4, "b": 2}) == {"a": 4, "b": 2, "c": 2}

@@ -1,0 +1,87 @@
+"""Delivers signals to a rank's script, and kills it after the grace period or when its launcher is gone."""
+
+import collections
+import contextlib
+import math
+import os
+import pathlib
+import select
+import signal
+import time
+from collections.abc import Callable
+
+GRACE_PERIOD_S = 25.0  # within the 30 s that Kubernetes and Slurm give by default
+STOP = signal.SIGURG
+"""Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job, and scripts ignore it."""
+_ORPHAN_S = 2.0
+_PAUSE_S = 0.05
+
+
+def send(pid: int, number: int) -> None:
+    """Signals a process, if it still exists."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
+
+
+def kill_tree(pid: int) -> None:
+    """Kills a process and, on Linux, its descendants: a rank may be a shell script that has started Python."""
+    children = collections.defaultdict(list)
+    for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
+        with contextlib.suppress(OSError, IndexError):
+            children[int(pathlib.Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[1])].append(int(name))
+    tree = [pid]
+    for each in tree:
+        tree += children.pop(each, [])
+    for each in tree:
+        if each != os.getpid():
+            send(each, signal.SIGKILL)
+
+
+class Supervisor:
+    """Receives this process's signals from its creation on, on behalf of a script."""
+
+    def __init__(self, grace_period_s: float, *, forwards_user_signals: bool) -> None:
+        self.received: set[int] = set()  # the terminating signals
+        self._pending: collections.deque[int] = collections.deque()
+        self._grace_period_s, self._kill_s, self._parent = grace_period_s, math.inf, os.getppid()
+        self._forwards = forwards_user_signals
+        self._stderr = select.poll()
+        self._stderr.register(2, 0)
+        for number in (STOP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, lambda number, frame: self._pending.append(number))
+
+    def watch(self, pid: int, is_running: Callable[[], bool]) -> None:
+        """Returns when the script has exited."""
+        while is_running():
+            while self._pending:
+                self._deliver(pid, self._pending.popleft())
+            if self._is_orphan():
+                self._deliver(pid, signal.SIGTERM)
+                self._kill_s = min(self._kill_s, time.monotonic() + _ORPHAN_S)
+            if time.monotonic() >= self._kill_s:
+                kill_tree(pid)
+            time.sleep(_PAUSE_S)
+        self.received |= set(self._pending) - {signal.SIGUSR1, signal.SIGUSR2}
+        self._kill_s = min(self._kill_s, time.monotonic() + self._grace_period_s)
+
+    def linger(self) -> None:
+        """Waits out the grace period, since mpirun and horovodrun kill all ranks as soon as one exits with an error."""
+        while self.received == {STOP} and time.monotonic() < self._kill_s:
+            if signal.SIGTERM in self._pending or self._is_orphan():
+                return
+            time.sleep(_PAUSE_S)
+
+    def _is_orphan(self) -> bool:
+        """Behind ssh, only the closed output shows that the launcher is gone."""
+        return os.getppid() != self._parent or bool(self._stderr.poll(0))
+
+    def _deliver(self, pid: int, number: int) -> None:
+        if number in (signal.SIGUSR1, signal.SIGUSR2):
+            if self._forwards:
+                send(pid, number)
+            return
+        if number == signal.SIGINT or not self.received & {STOP, signal.SIGTERM}:
+            send(pid, signal.SIGTERM if number == STOP else number)
+            send(pid, signal.SIGCONT)
+        self.received.add(number)
+        self._kill_s = min(self._kill_s, time.monotonic() + self._grace_period_s)
