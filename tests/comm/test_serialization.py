@@ -21,6 +21,7 @@ LEAVES = [
     *KEYS, float("nan"), {4}, bytearray(b"a"), np.float64(0.1), np.bool_(True), np.str_(""), ml_dtypes.bfloat16(1.5),
     np.array([b"a\0", [1], None], object), collections.Counter("aab"), collections.defaultdict(list, a=[1]),
     collections.deque([1], 3), TrainingPosition(1, 2, 3, 4, [5]), datetime.datetime(2020, 1, 2), datetime.timedelta(1, 2, 3),
+    datetime.datetime(2020, 1, 2, fold=1), datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone(datetime.timedelta(0), "GMT")),
 ]  # fmt: skip
 
 
@@ -83,3 +84,21 @@ def test_what_cannot_be_sent_is_named(monkeypatch):
             dumps(value)
     with pytest.raises(CommunicationError, match="too large"):
         loads(large)
+
+
+class Best(collections.namedtuple("Best", "loss")):
+    pass
+
+
+class Zone(datetime.tzinfo):
+    def utcoffset(self, when):
+        return datetime.timedelta(hours=when.month > 3)
+
+
+def test_what_would_arrive_changed_is_refused():
+    best = Best(0.5)
+    assert type(loads(dumps(best))) is Best
+    best.epoch = 3
+    for value, name in [(best, "Best"), (datetime.datetime(2020, 1, 2, tzinfo=Zone()), "Zone")]:
+        with pytest.raises(UnsupportedError, match=name):
+            dumps(value)

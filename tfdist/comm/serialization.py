@@ -54,7 +54,12 @@ _CODECS = {
     "complex": Codec(complex, lambda value: (value.real, value.imag), complex),
     "bytearray": Codec(bytearray, lambda value: [bytes(value)], lambda data: bytearray(memoryview(data))),
     "path": Codec(type(pathlib.Path()), lambda value: [str(value)], pathlib.Path),
-    "datetime": Codec(datetime.datetime, lambda value: [value.isoformat()], datetime.datetime.fromisoformat),
+    "datetime": Codec(
+        datetime.datetime,
+        lambda value: (value.isoformat(), value.tzinfo, value.fold),  # the offset alone would lose daylight saving time
+        lambda text, zone, fold: datetime.datetime.fromisoformat(text).replace(tzinfo=zone, fold=fold),
+    ),
+    "timezone": Codec(datetime.timezone, lambda value: value.__getinitargs__(), datetime.timezone),
     "timedelta": Codec(datetime.timedelta, lambda value: (value.days, value.seconds, value.microseconds), datetime.timedelta),
 }
 
@@ -81,7 +86,8 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
             if not is_ml and not _NUMPY_DTYPE.fullmatch(value.dtype.str):
                 raise UnsupportedError("An array cannot be sent to another rank: use a plain dtype.", dtype=str(value.dtype))
             return "array", (value.shape, value.dtype.name if is_ml else value.dtype.str, value.tobytes())
-        if isinstance(value, tuple) and _find_named_tuple(kind.__module__, kind.__qualname__) is kind:
+        has_attributes = bool(getattr(value, "__dict__", None))  # which would be lost
+        if isinstance(value, tuple) and not has_attributes and _find_named_tuple(kind.__module__, kind.__qualname__) is kind:
             return "namedtuple", (kind.__module__, kind.__qualname__, *value)
         if str(kind.__module__).startswith(("keras.", "tensorflow.")):  # they wrap containers to track variables
             for plain in (list, dict, tuple):

@@ -113,3 +113,14 @@ def test_where_a_rank_listens(monkeypatch, caplog, resolved, peer, has_key, expe
     monkeypatch.setattr(socket, "create_server", create_server)
     bind(0, ["a:1", f"{peer}:2"], has_key=has_key)
     assert (bound, caplog.text.count("TFDIST_KEY")) == (expected, not has_key)
+
+
+def test_a_passing_lack_of_file_descriptors_is_forgotten(monkeypatch):
+    def accept_later(server):
+        monkeypatch.undo()
+        raise OSError(errno.EMFILE, "")
+
+    monkeypatch.setattr(socket.socket, "accept", accept_later)
+    with contextlib.closing(Mesh(0, addresses(1), 10.0)) as mesh, client(mesh) as connection:
+        assert call(connection, _HELLO.pack(_MAGIC, mesh._job, 5, 1), mesh._secret)
+        assert mesh._listener.failure is None

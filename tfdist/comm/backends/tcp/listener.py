@@ -33,7 +33,7 @@ class Listener:
         admit: Takes over an authenticated connection, with its hello.
 
     Attributes:
-        failure: The error, if the process has run out of file descriptors.
+        failure: The error, while the process is out of file descriptors.
     """
 
     def __init__(
@@ -84,6 +84,7 @@ class Listener:
                 self.failure = error
                 time.sleep(_PAUSE_S)
             return
+        self.failure = None
         connection.setblocking(False)
         self._pending[connection] = self._greet(connection), time.monotonic() + HANDSHAKE_S
         self._selector.register(connection, selectors.EVENT_READ)
