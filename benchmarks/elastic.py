@@ -153,10 +153,10 @@ def take_turns(options: argparse.Namespace) -> None:
 
 def launch(folder: str) -> None:
     """The launcher; a host rests as long after each failure."""
-    from tfdist.cli import places, workers
+    from tfdist.cli import host_pool, workers
 
     # The next one starts when the others train again: on 2 cores they would wait for its imports.
-    places.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update({host: now_s + COOLDOWN_S})
+    host_pool.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update({host: now_s + COOLDOWN_S})
     words = [sys.executable, __file__, "--worker", folder]
     sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "3", *words]
     sys.exit(workers.main())

@@ -104,7 +104,7 @@ class Lab:
         """Pulls the cable of one host."""
         _ip("-n", self._bridge, "link", "set", f"port{host}", "down")
 
-    def mend(self, host: int) -> None:
+    def reconnect(self, host: int) -> None:
         """Puts it back."""
         _ip("-n", self._bridge, "link", "set", f"port{host}", "up")
 

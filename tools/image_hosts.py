@@ -70,7 +70,7 @@ def train_by_mpijob(lab: Lab, image: str) -> None:
             # Here the operator names those that run, and one is lost in the second epoch.
             launcher.write(DISCOVERY, "#!/bin/sh\n" + "".join(f"echo {worker}\n" for worker in workers), mode="555")
             output = launcher.run([*variables, *elastic_command(), "--epochs", "4"], lambda line: "Epoch 2/" in line and lab.cut(2))
-            lab.mend(2)
+            lab.reconnect(2)
             check(output, "2 hosts x 1 process x 1 device", "elastic mpijob", accuracy=0.9)
 
 

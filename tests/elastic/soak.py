@@ -88,9 +88,9 @@ def train(folder: str) -> None:
 
 def launch(folder: str, hosts: str) -> int:
     """The launcher, which lets hosts rest shortly."""
-    from tfdist.cli import places, workers
+    from tfdist.cli import host_pool, workers
 
-    places.COOLDOWN_S = 0.05
+    host_pool.COOLDOWN_S = 0.05
     where = ["-H", hosts] if hosts else []
     sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "4", *where, sys.executable, __file__, "--train", folder]
     return workers.main()
@@ -157,7 +157,7 @@ class Job:
             host = self._draw.randrange(1, len(SLOTS))
             self._lab.cut(host)
             time.sleep(self._draw.uniform(0, 8))
-            self._lab.mend(host)
+            self._lab.reconnect(host)
             time.sleep(NOTICED_AFTER_S)  # who leaves, since others are out of reach, cannot know that these are killed next
         elif kind == "hold up":
             (pid,) = self._draw.sample(trained, 1)

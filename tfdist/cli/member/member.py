@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from tfdist.cli.member.log import Log
-from tfdist.cli.rank import end_with_parent
+from tfdist.cli.rank import kill_with_parent
 from tfdist.cli.workers import end_processes, worker_environ
 from tfdist.cluster.launch import JOINED, LEFT_OUT, LOCAL_SLOT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
 from tfdist.comm.backends.tcp.ports import free_ports
@@ -120,7 +120,7 @@ class Member:
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
             environ = {**os.environ, **variables, JOINED: str(joined)}
-            process = subprocess.Popen(self._argv, env=environ, preexec_fn=end_with_parent)
+            process = subprocess.Popen(self._argv, env=environ, preexec_fn=kill_with_parent)
             seen_s = time.monotonic()
             while process.poll() is None:
                 time.sleep(_PAUSE_S)

@@ -1,10 +1,9 @@
-"""What does a meeting of ranks cost, before each step, by their number?
+"""How does the cost of the step barrier grow with the number of ranks?
 
-    python benchmarks/meeting.py                       about a minute
+    python benchmarks/barrier.py                       about a minute
 
-Idle processes on this machine add up the 12 numbers of a meeting over TCP. Told are the rounds and bytes of the busiest of them, as
-its transport counts them, and the time of a meeting; with many more processes than cores, that is the time of the cores. Writes
-benchmarks/results/meeting.json and .png.
+Idle local processes all-reduce the barrier's 12 integers over TCP. Prints the rounds and bytes of the busiest rank, and the time,
+which is bound by the CPU if ranks outnumber cores. Writes benchmarks/results/barrier.json and .png.
 """
 
 import argparse
@@ -20,7 +19,7 @@ from tfdist.comm.backends.tcp.mesh import Mesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
-NUMBERS, MEETINGS = 12, 200
+NUMBERS, REPEATS = 12, 200
 
 
 class Counting(TcpTransport):
@@ -33,32 +32,32 @@ class Counting(TcpTransport):
         return super().send(view, destination)
 
 
-def barrier(rank: int, places: list[str], results: multiprocessing.SimpleQueue) -> None:
-    mesh = Mesh(rank, places, 60.0)
+def barrier(rank: int, addresses: list[str], results: multiprocessing.SimpleQueue) -> None:
+    mesh = Mesh(rank, addresses, 60.0)
     transport = Counting(mesh)
     control = TcpControlPlane(transport)
     numbers, times_s = np.ones(NUMBERS, np.int64), []
     control.all_reduce_array(numbers)
     transport.sent_bytes = 0
-    for _ in range(MEETINGS):
+    for _ in range(REPEATS):
         begun_s = time.perf_counter()
         control.all_reduce_array(numbers)
         times_s.append(time.perf_counter() - begun_s)
-    results.put((len(control._turns), transport.sent_bytes / MEETINGS, statistics.median(times_s)))
+    results.put((len(control._turns), transport.sent_bytes / REPEATS, statistics.median(times_s)))
     control.all_gather_array(numbers)  # who ends first would break the connections of others
     mesh.close()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Counts what a meeting costs.")
+    parser = argparse.ArgumentParser(description="Counts what a barrier costs.")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8, 32, 64])
     options = parser.parse_args()
     found = {}
     for size in options.ranks:
-        places = [f"127.0.0.1:{port}" for port in free_ports(size)]
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
         context = multiprocessing.get_context("fork")
         results = context.SimpleQueue()
-        processes = [context.Process(target=barrier, args=(rank, places, results)) for rank in range(size)]
+        processes = [context.Process(target=barrier, args=(rank, addresses, results)) for rank in range(size)]
         for process in processes:
             process.start()
         counted = [results.get() for _ in processes]
@@ -67,11 +66,11 @@ def main() -> None:
         rounds, sent_bytes, median_s = map(max, zip(*counted, strict=True))
         found[size] = {"rounds": rounds, "sent_bytes": sent_bytes, "ms": 1000 * median_s}
         print(f"{size:3} ranks: rounds {rounds}, {sent_bytes:.0f} bytes a rank, {1000 * median_s:.2f} ms", flush=True)
-    path = common.write("meeting", {str(size): counts for size, counts in found.items()})
+    path = common.write("barrier", {str(size): counts for size, counts in found.items()})
     panels = {"rounds": "rounds", "bytes of a rank": "sent_bytes"}
     common.draw_bars(
         path,
-        "A meeting of ranks",
+        "The step barrier",
         "",
         {title: {f"{size} ranks": found[size][key] for size in found} for title, key in panels.items()},
     )
