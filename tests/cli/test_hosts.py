@@ -24,6 +24,20 @@ def test_a_wrong_line_is_named(line):
         read_hostfile(f"b\n{line}", "hosts")
 
 
+@pytest.mark.parametrize(
+    "line",
+    ["a:2 // c", "a /* c */ 2", "/* c # d\ne */ a:2", "a:2 # /* \u2028c", "a:2 binding=user:0,1", "a 2 all.q@a <NULL>"],
+)
+def test_files_of_open_mpi_mpich_and_grid_engine(line):
+    assert read_hostfile(f"{line}\nb binding=user:0,2 # */") == ("a:2", "b")
+    with refused(InvalidArgumentError, line=line.count("\n") + 2):
+        read_hostfile(f"{line}\r\nb /* unclosed")
+
+
+def test_a_host_that_is_discovered_twice_counts_once():
+    assert read_hostfile("a:4 b\na:4\nb", is_discovered=True) == ("a:4", "b")
+
+
 @pytest.mark.parametrize("launcher", ["mpirun", "horovodrun", "tensorflow"])
 def test_launchers_get_clean_hosts(launcher):
     output = run("--json", "--launcher", launcher, "-H", "a, b: 2", "-H", "LOCALHOST", "x.py").output

@@ -44,7 +44,7 @@ def discover(script: str, previous: Mapping[str, int], initial: Mapping[str, int
     initial = initial or {}
     try:
         done = subprocess.run([script], capture_output=True, timeout=_TIMEOUT_S, check=True)
-        found = dict(map(split_host, read_hostfile(decode(done.stdout), script, one_per_line=False)))
+        found = dict(map(split_host, read_hostfile(decode(done.stdout), script, is_discovered=True)))
         default = 1 if any(found.values()) else min(initial.values(), default=1)
         spelling = {name.lower(): name for name in (*previous, *initial)}
         found = {spelling.get(name.lower(), name): slots for name, slots in found.items()}

@@ -15,6 +15,8 @@ _SLOTS = "slots|cpu|count"
 # The other settings of Open MPI's and MPICH's host files.
 _UNUSED = re.compile(f"max_({_SLOTS})|({_SLOTS})_max|boards|sockets(_per_board)?|cores(_per_socket)?|binding|ifhn")
 _SSH = ("user", "username", "user_name", "port")
+_COMMENT = re.compile(r"(#|//)[^\n]*|/\*.*?\*/", re.DOTALL)  # Open MPI has all three
+_GRID_ENGINE = re.compile(r"^(\S+ \d+) \S+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)\s*$")  # host, slots, queue, processors
 
 
 def split_host(host: str) -> tuple[str, int]:
@@ -38,18 +40,24 @@ def read_hosts(options: Iterable[str] | None) -> tuple[str, ...]:
     return hosts
 
 
-def read_hostfile(text: str, file: str = "", *, one_per_line: bool = True) -> tuple[str, ...]:
-    """Parses lines of `a`, `a slots=2`, `a:2` or `a 2`, or one line for each slot; `#` starts a comment."""
+def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> tuple[str, ...]:
+    """Parses lines of `a`, `a slots=2`, `a:2` or `a 2`, or one line for each slot; `#` starts a comment.
+
+    A discovery script may print several hosts on a line, and its repeated hosts do not add up.
+    """
+    text = _COMMENT.sub(lambda comment: " " + "\n" * comment[0].count("\n"), re.sub(r"\r\n?", "\n", text))
     hosts = []
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            found = _read_line(line.partition("#")[0])
-            if one_per_line and len(found) > 1:
+            found = _read_line(_GRID_ENGINE.sub(r"\1", line))
+            if not is_discovered and len(found) > 1:
                 raise InvalidArgumentError("A line has one host and its settings, as: a slots=2.", text=line)
         except InvalidArgumentError as error:
             cause = str(error).partition(" Received:")[0]
             raise InvalidArgumentError(cause, file=file, line=number, text=line) from error
         hosts += found
+    if is_discovered:
+        hosts = list({name.lower(): (name, slots) for name, slots in hosts}.values())
     total, spelling = collections.Counter[str](), dict[str, str]()
     for name, slots in hosts:
         total[spelling.setdefault(name.lower(), name)] += slots or 1
@@ -62,7 +70,8 @@ def _join(name: str, slots: int) -> str:
 
 def _read_line(line: str) -> list[tuple[str, int]]:
     hosts: list[tuple[str, int]] = []
-    line = re.sub(r"\s+:(?!:)|,", " ", re.sub(r"\s*=\s*", "=", line))
+    line = re.sub(r"\s*=\s*", "=", line)
+    line = re.sub(r"(?i)\s+:(?!:)|,|\sbinding=\S*", " ", line)  # MPICH's binding=user:0,2 has commas of its own
     for word in line.split():
         if not hosts or not ("=" in word or word.isdecimal()):
             hosts.append(split_host(word))
