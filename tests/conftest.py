@@ -21,6 +21,7 @@ PURE = (
     "cli/test_output.py",
     "cli/test_host_pool.py",
     "cli/test_hosts.py",
+    "cli/test_refused_worker.py",
     "cli/test_signals.py",
     "cli/test_run.py",
     "cli/test_start.py",

@@ -14,7 +14,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tfdist.cluster.launch import LEFT_OUT
+from tfdist.cluster.launch import STATE_REFUSED
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 
@@ -51,7 +51,7 @@ def test_state_that_cannot_be_sent_is_refused_by_name():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
     # The harness expects a lost rank to die of SIGKILL.
-    killed = mock.patch.object(os, "_exit", lambda code: signal.raise_signal({LEFT_OUT: signal.SIGKILL}[code]))
+    killed = mock.patch.object(os, "_exit", lambda code: signal.raise_signal({STATE_REFUSED: signal.SIGKILL}[code]))
     with killed, mock.patch.object(logging.getLogger("tfdist.elastic.recovery"), "error") as error:
         history = model.fit(np.ones((8, 2)), np.ones((8, 1)), batch_size=4, epochs=1000, verbose=0, callbacks=[Exact()])
     assert all(name in error.call_args.args[1] for name in ("Exact", "fractions.Fraction"))

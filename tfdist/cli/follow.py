@@ -20,7 +20,7 @@ from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.signals import kill_tree, send, STOP
 from tfdist.cli.start import Job, ssh_command
-from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT
+from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT, STATE_REFUSED
 
 _TIMEOUT_S = 1.0
 _PAUSE_S = 0.05
@@ -159,4 +159,6 @@ def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
     # An elastic job continued without them; workers that came too late to join are no loss.
     too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))
     lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
-    return "The job continued without:\n" + summarize(lost, shown) if lost else ""
+    was_refused = any(lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values())
+    note = f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state cannot be sent.\n" if was_refused else ""
+    return "The job continued without:\n" + summarize(lost, shown) + note if lost else ""

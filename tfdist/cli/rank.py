@@ -24,7 +24,7 @@ from typing import IO
 
 from tfdist.cli.output import encode_event, encode_failure, MAX_LINES
 from tfdist.cli.signals import GRACE_PERIOD_S, Supervisor
-from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES
+from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES, STATE_REFUSED
 
 _LINE_LENGTH = 2_000
 _GRACE_S = 0.5  # when this process exits, mpirun kills rank 0, which may be about to print the same error
@@ -68,7 +68,7 @@ def main() -> None:
         time.sleep(_GRACE_S if rank else 0)
     if os.path.exists(saves):
         os.remove(saves)
-        code = FAILED_AFTER if code not in (0, LEFT_OUT) and not was_terminated else code
+        code = FAILED_AFTER if code not in (0, LEFT_OUT, STATE_REFUSED) and not was_terminated else code
     code = code if code >= 0 else 128 - code
     if reports_events:
         _report(encode_event(rank, "exited", code))

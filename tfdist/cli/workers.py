@@ -34,6 +34,7 @@ from tfdist.cluster.launch import (
     NOBODY_LEFT,
     PATIENCE,
     secret,
+    STATE_REFUSED,
     TOO_FEW,
 )
 from tfdist.comm.backends.tcp.ports import free_ports
@@ -126,6 +127,7 @@ class Workers:
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
         self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
+        self._refuses_workers = False
 
     def run(self) -> int:
         """Waits until all exit or too few remain; returns 0 if enough succeeded, else the code of the failure."""
@@ -152,7 +154,7 @@ class Workers:
         self._reap()
         if not self._stop_signals and self._codes.count(0) >= min_ranks and FAILED_AFTER not in self._codes:
             return 0
-        secondary = NOBODY_LEFT, LEFT_OUT  # the least informative codes
+        secondary = NOBODY_LEFT, LEFT_OUT, STATE_REFUSED  # the least informative codes
         code = min(filter(None, self._codes), key=lambda code: (code != TOO_FEW) + (code in secondary), default=0)
         code = code or -self._stop_signals[0]
         return code if code >= 0 else 128 - code
@@ -202,15 +204,16 @@ class Workers:
             # A worker that found no peers may only have been cut off from older ones, which still run.
             finds_nobody = process.returncode == NOBODY_LEFT and rank < min(self._running.values(), default=rank + 1)
             self._is_over |= process.returncode == 0 or finds_nobody
+            self._refuses_workers |= process.returncode == STATE_REFUSED and rank >= self._job.size
 
     def _stop_joining_workers(self) -> None:
         """Stops the workers that are still joining a job that has finished."""
         end_processes([each for each, rank in self._running.items() if rank >= self._job.size and not self._listens(rank)], 0)
 
     def _is_joinable(self) -> bool:
-        """Whether a rank has ever accepted connections; a joining worker would not wait for that."""
+        """Whether no worker was refused, and a rank has ever accepted connections; a joining worker would not wait for that."""
         self._is_up = self._is_up or any(map(self._listens, self._running.values()))
-        return self._is_up
+        return self._is_up and not self._refuses_workers
 
     def _listens(self, rank: int) -> bool:
         try:

@@ -25,6 +25,7 @@ TOO_FEW = 75  # too few ranks remain: a restart may help
 NOBODY_LEFT = 69  # a joining worker found no rank to join
 FAILED_AFTER = 70  # the chief failed after training, and may not have saved
 LEFT_OUT = 76  # the other ranks have evicted this process
+STATE_REFUSED = 78  # a callback's state cannot be sent to this joining worker, nor to any other
 
 
 def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:

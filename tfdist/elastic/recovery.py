@@ -18,7 +18,7 @@ import tensorflow as tf
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import training_variables_of
-from tfdist.cluster.launch import FAILED_AFTER, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, TOO_FEW
+from tfdist.cluster.launch import FAILED_AFTER, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, STATE_REFUSED, TOO_FEW
 from tfdist.cluster.settings import differences
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -290,7 +290,7 @@ class ElasticRecovery(Recovery):
         if self._awaits_state or self._control.rank == 0:
             _log.error("A worker cannot join, and training continues without it. %s", reason)
         if self._awaits_state:
-            os._exit(LEFT_OUT)  # exit handlers would communicate with the job
+            os._exit(STATE_REFUSED)  # exit handlers would communicate with the job
         self._control.all_gather_array(np.zeros(1, np.int8))
 
 

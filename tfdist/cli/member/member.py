@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from tfdist.cli.member.log import Log
 from tfdist.cli.rank import kill_with_parent
 from tfdist.cli.workers import end_processes, worker_environ
-from tfdist.cluster.launch import JOINED, LEFT_OUT, LOCAL_SLOT, MIN_RANKS, NOBODY_LEFT, SILENCE, TOO_FEW
+from tfdist.cluster.launch import JOINED, LEFT_OUT, LOCAL_SLOT, MIN_RANKS, NOBODY_LEFT, SILENCE, STATE_REFUSED, TOO_FEW
 from tfdist.comm.backends.tcp.ports import free_ports
 
 _log = logging.getLogger(__name__)
@@ -32,6 +32,7 @@ class Member:
     ```
     the worker exits with 0, or by its own error      so does the member
     it is killed, or loses its peers                  the member offers a new worker
+    a callback's state cannot be sent to it           the member only votes, until the next run
     the others start another run                      the worker is stopped, and a new one offered
     ```
 
@@ -42,6 +43,7 @@ class Member:
         self._log, self._address, self._peers, self._min_ranks, self._argv = log, address, peers, min_ranks, list(argv)
         self._roster = log.roster
         self._run = 0  # the last run that it took part in
+        self._refused_run = 0  # the last run that could not send its state
 
     def run(self) -> int:
         """Returns the exit code of training."""
@@ -49,12 +51,18 @@ class Member:
         self._log.change("leave", self._address)  # this member may have been restarted
         backoff_s = 1.0
         while (task := self._offer_worker()) is not None:
-            code = self._train(*task)
+            address, index = task
+            is_joining = index >= self._roster.founders
+            code = self._train(address, index)
             if code == 0:
                 self._log.change("end", self._run)
                 time.sleep(_LINGER_S)  # until the others have received the change
                 return 0
             self._log.change("leave", self._address)
+            if code == STATE_REFUSED and is_joining:
+                _log.warning("No worker can join this run, since a callback's state cannot be sent: waiting for the run to end.")
+                self._refused_run = self._run
+                continue
             if 0 < code < 128 and code not in _RETRY_CODES:
                 return code
             _log.warning("Starting a new worker in %g s, since this one ended with code %d.", backoff_s, code)
@@ -94,6 +102,8 @@ class Member:
                 logged_s = self._log_waiting(logged_s)
             elif self._roster.is_over(self._log.is_reachable):
                 self._log.change("renew", run)
+            elif run == self._refused_run:
+                pass  # the others may need its vote
             elif offered not in self._roster.offered.values():
                 offered, since_s = f"{self._address.rpartition(':')[0]}:{free_ports(1)[0]}", now_s
                 self._log.change("offer", self._address, offered)
