@@ -21,12 +21,16 @@ from tfdist.pipeline import schedule
 from tfdist.plans.halving_doubling import halving_doubling
 from tfdist.plans.hierarchical import hierarchical, hierarchical_master
 
+# An option that may be repeated cannot have a string as its default; both values mean no hosts.
+REPEATABLE = [f"tfdist {name}: the default of {flag} was '' and is None" for name in ("check", "run") for flag in ("-H", "--hosts")]
 # Each has its upgrade step in the changelog.
 CHANGED_DEFAULTS = {
     "0.1.0": [
         "tfdist.callbacks.RollbackOnDivergence: the default of threshold was 10.0 and is None",
         "tfdist.callbacks.RollbackOnDivergence: the default of skip_batches was False and is True",
-    ]
+        *REPEATABLE,
+    ],
+    "1.0.0": REPEATABLE,
 }
 
 
