@@ -7,7 +7,8 @@ each at 10 and 1 Gbit/s. Each rank has one thread for operations; the sides that
 once, and then run an epoch each in turns, while the others are stopped. Sides with "graph" in their name do not use XLA.
 
 Prints samples a second, the ratio to the first side within a round (median, least and most), and the time from creating the model
-to the end of its first step, which is measured once. Writes results/fit.json and .png.
+to the end of its first step, which is measured once. Writes results/fit.json and .png; the layouts that `--hosts` leaves out keep
+their stored results, each with the name of its CPU.
 """
 
 import argparse
@@ -15,6 +16,7 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import signal
 import statistics
 import subprocess
@@ -140,7 +142,7 @@ def report(place: str, model: str, results: dict[str, dict]) -> None:
         print(f"  {side:18}{speed}, {times}, first step {result['first_step_s']:4.1f} s, loss {result['loss']:.4f}", flush=True)
 
 
-def draw(path: pathlib.Path, found: dict[str, dict]) -> None:
+def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> None:
     """A row for each place and a column for each model: the median, with a line from the slowest round to the fastest."""
     from matplotlib.figure import Figure
 
@@ -148,6 +150,7 @@ def draw(path: pathlib.Path, found: dict[str, dict]) -> None:
     figure = Figure(figsize=(10, 0.6 * len(found) + 0.2 * sum(heights)), layout="constrained")
     rows = figure.subplots(len(found), len(next(iter(found.values()))), sharey="row", squeeze=False, height_ratios=heights)
     for axes, (place, models) in zip(rows, found.items(), strict=True):
+        axes[0].set_ylabel(cpus[place], fontsize="small")
         for axis, (model, results) in zip(axes, models.items(), strict=True):
             for side, result in reversed(results.items()):
                 values, color = throughputs(model, result), "tab:blue" if side.startswith("tfdist") else "silver"
@@ -161,23 +164,30 @@ def draw(path: pathlib.Path, found: dict[str, dict]) -> None:
     figure.savefig(path, dpi=120)
 
 
+def store(measured: dict[str, dict]) -> None:
+    stored = json.loads((common.RESULTS / "fit.json").read_text())
+    name = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())
+    found, cpus = stored["found"] | measured, stored["cpus"] | dict.fromkeys(measured, name[1] if name else "unknown CPU")
+    path = common.write("fit", {"cpus": cpus, "found": found}, threads="one for each rank; two for a side that is one process")
+    draw(path, found, cpus)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times a whole `fit`.")
     parser.add_argument("--peers", type=pathlib.Path, help="a Python with PyTorch and JAX: make .venv-peers/ready")
     parser.add_argument("--keras-2", type=pathlib.Path, help="a Python with Keras 2 and Horovod: make .venv-addons/tested")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--hosts", type=int, nargs="+", choices=PLACES, default=list(PLACES))
-    parser.add_argument("--models", nargs="+", choices=BATCHES, default=list(BATCHES))
+    parser.add_argument("--models", nargs="+", choices=BATCHES, default=list(BATCHES), help="only these; nothing is written then")
     parser.add_argument("--sides", nargs="+", choices=SIDES, help="only these; nothing is written then")
     options = parser.parse_args()
     others = {"ddp": options.peers, "jax": options.peers, "horovod": options.keras_2}
     pythons = {side: others.get(side, pathlib.Path(sys.executable)) for side in options.sides or SIDES}
     pythons = {side: str(python.absolute()) for side, python in pythons.items() if python}
-    found = {}
     for count in options.hosts:
-        found |= measure(count, pythons, options.models, options.rounds)
-        if not options.sides:
-            draw(common.write("fit", {"found": found}, threads="one for each rank; two for a side that is one process"), found)
+        found = measure(count, pythons, options.models, options.rounds)
+        if not options.sides and options.models == list(BATCHES):
+            store(found)
 
 
 if __name__ == "__main__":
