@@ -3,6 +3,7 @@
 import json
 import pathlib
 import re
+import runpy
 import shlex
 import statistics
 
@@ -98,6 +99,13 @@ def test_each_benchmark_has_its_place_and_its_results():
 
 def stored(benchmark):
     return json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())
+
+
+def test_the_headline_table_has_the_stored_results(capsys):
+    runpy.run_path(str(ROOT / "benchmarks" / "fit_sides" / "table.py"), run_name="__main__")
+    table = capsys.readouterr().out
+    assert "Throughput over" in table
+    assert table in (ROOT / "docs" / "benchmarks.md").read_text()
 
 
 def test_the_component_tables_have_the_stored_results():
