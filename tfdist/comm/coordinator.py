@@ -26,6 +26,7 @@ _LEAVE_AFTER_ERROR_S = 10.0
 _EXIT_DELAY_S = 1.0
 _POLL_S = 0.2
 _LEAVING = 2**32  # more than there are ranks, so that one integer counts both the present and the leaving ones
+_REQUEST = 2**32  # likewise for join requests and those of `request`
 _coordinators: list["Coordinator"] = []  # process-wide, as `sys.excepthook` is, which reports to them
 
 
@@ -52,6 +53,7 @@ class Coordinator:
         is_elastic: Whether the other ranks continue when one has failed.
         has_join_request: Whether a worker has asked this rank to join.
         has_join_requests: Whether a worker had asked any rank, as of the last barrier.
+        serve: Called on all ranks together when some have made a `request`, with the text of each rank; empty for none.
     """
 
     def __init__(self, control: ControlPlane, *, is_elastic: bool = False) -> None:
@@ -60,6 +62,7 @@ class Coordinator:
         self._failure = ""
         self._peer_has_left = self.has_join_requests = False
         self.has_join_request: Callable[[], bool] = lambda: False
+        self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.data = DataReport(str, lambda fingerprints, _: f"All ranks must read the same data; fingerprints: {fingerprints}.")
         if not self._is_closed:
             self._watchdog = _Watchdog(control)
@@ -82,6 +85,12 @@ class Coordinator:
         """A barrier that returns the values of all ranks, by rank."""
         self.barrier(purpose)
         return self._communicate(np.array([value], np.int64), purpose).tolist()
+
+    def request(self, text: str) -> None:
+        """Has all ranks call `serve` once. The others need not expect it: they do so in their next barrier, or when they exit."""
+        if self._is_closed:
+            raise RankMismatchError("This needs the other ranks, and the job has ended or failed.", request=text)
+        self._exchange(text, is_request=True)
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:
         """Raises unless the settings, nested dictionaries and lists of plain values, are equal on all ranks."""
@@ -110,14 +119,20 @@ class Coordinator:
         """Continues with the remaining ranks."""
         self._is_closed = self.has_join_requests = False
 
-    def _exchange(self, text: str, value: int = 0, fingerprint: int = 0, *, leaves: bool = False) -> int:
+    def _exchange(self, text: str, value: int = 0, fingerprint: int = 0, *, leaves: bool = False, is_request: bool = False) -> int:
         self._watchdog.waiting = (time.monotonic(), text)
         purpose_terms = terms(f"{leaves} {text}")
         data_terms = (1, *terms(str(fingerprint))) if fingerprint else (0, 0, 0, 0, 0)
-        local = np.array(
-            [value, 1 + leaves * _LEAVING, not leaves and self.has_join_request(), *purpose_terms, *data_terms], np.int64
-        )
-        total, present, join_requests, *sums = self._communicate(local, text, reduces=True).tolist()
+        asks = (not leaves and self.has_join_request()) + is_request * _REQUEST
+        local = np.array([value, 1 + leaves * _LEAVING, asks, *purpose_terms, *data_terms], np.int64)
+        while True:
+            total, present, join_requests, *sums = self._communicate(local.copy(), text, reduces=True).tolist()
+            if join_requests < _REQUEST:
+                break
+            self.serve(self._gather_texts(text if is_request else ""))
+            self._watchdog.waiting = None if is_request else (time.monotonic(), text)
+            if is_request:
+                return 0
         leaving, count = divmod(present, _LEAVING)  # a rank may have been lost since
         self.has_join_requests = join_requests > 0
         self._watchdog.waiting = None

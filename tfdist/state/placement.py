@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.variables import copies, fill, first_copy
+from tfdist._compat.variables import all_copies, copies, fill, first_copy, read_copy
 from tfdist.comm.process_group import ProcessGroup
 
 
@@ -21,6 +21,22 @@ class Placement:
     def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         """Assigns this rank's share of what `save` returned."""
         variable.assign(saved)
+
+    def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
+        """The variables of this rank that hold its values, for snapshots."""
+        return all_copies(variable)
+
+    def local_range(self, variable: tf.Variable) -> range:
+        """Which elements of the flattened variable this rank holds. Ranks' ranges cover it, and are equal or disjoint."""
+        return range(variable.shape.num_elements())
+
+    def read_local(self, variable: tf.Variable) -> tf.Tensor:
+        """Those elements in any shape, without a copy. All ranks call it, and `write_local`, for the same variables in order."""
+        return read_copy(first_copy(variable))
+
+    def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
+        """Assigns them from a flat array."""
+        variable.assign(values.reshape(variable.shape))
 
 
 class _Partial(Placement):
@@ -59,6 +75,13 @@ class Owned(Placement):
         if self.is_whole:
             variable.assign(saved)
 
+    def local_range(self, variable: tf.Variable) -> range:
+        return super().local_range(variable) if self.is_whole else range(0)
+
+    def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
+        if self.is_whole:
+            super().write_local(variable, values)
+
 
 class OwnRows(Owned):
     """Split by rows over `holders`, in their order."""
@@ -73,6 +96,14 @@ class OwnRows(Owned):
     def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         for copy in copies(variable):
             fill(copy, saved[self._rows])
+
+    def local_range(self, variable: tf.Variable) -> range:
+        width = variable.shape[1:].num_elements()
+        return range(self._rows.start * width, self._rows.stop * width)
+
+    def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
+        for copy in copies(variable):
+            fill(copy, values.reshape(-1, *variable.shape[1:]))
 
 
 REPLICATED = Placement()  # equal on all ranks: weights, and most optimizer state

@@ -82,7 +82,8 @@ class StateStore:
     def snapshot(self, variables: Iterable[tf.Variable] | None = None) -> Snapshot:
         """The values of some variables, or of all; TensorFlow copies a buffer only if it is written to while it is held."""
         variables = self._variables.values() if variables is None else variables
-        return [(copy, read_copy(copy)) for variable in variables for copy in all_copies(variable) if _is_initialized(copy)]
+        held = [copy for variable in variables for copy in placement_of(variable).buffers(variable)]
+        return [(copy, read_copy(copy)) for copy in held if _is_initialized(copy)]
 
     def restore(self, snapshot: Snapshot) -> None:
         """Writes those values back; a shard may have had another shape."""

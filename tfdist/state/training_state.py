@@ -10,7 +10,7 @@ from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import variable_keys
-from tfdist._compat.variables import first_copy, name_and_shape, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.variables import name_and_shape, optimizer_variables, optimizers_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError, UnsupportedError
 from tfdist.state.placement import Owned, PER_RANK, placement_of, saved_by
@@ -33,8 +33,9 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, np.ndar
 def is_finite(model: keras.Model) -> bool:
     """Whether all trainable weights and all optimizer state are finite."""
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
-    variables = [first_copy(v) for v in training_variables(model) if id(v) not in constant and v.dtype.is_floating]
-    return all(np.isfinite(variable.numpy().astype("float64")).all() for variable in variables)
+    variables = [v for v in training_variables(model) if id(v) not in constant and v.dtype.is_floating]
+    local = [placement_of(variable).read_local(variable) for variable in variables]
+    return all(np.isfinite(values.numpy().astype("float64")).all() for values in local)
 
 
 def load_variables(model: keras.Model, arrays: dict[str, np.ndarray], group: ProcessGroup, *, keeps_local_state: bool) -> None:
