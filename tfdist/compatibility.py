@@ -46,6 +46,7 @@ class Feature(enum.Enum):
     STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `start_step`, `scope` and `fragments`"
     STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
     SYNC = "`sync`"
+    WEIGHT_SHARDING = "`shard_weights`"
 
 
 Features: TypeAlias = Mapping[Feature, object]

@@ -201,6 +201,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
                 if self._world.has_peers:
                     variable.tfdist_total = host_variable(start, variable.dtype)
                 variable.distribute_total(start)
+        for component in self.runner.components:
+            component.on_variable_created(variable)
         return variable
 
     @contextlib.contextmanager

@@ -13,6 +13,7 @@ class Placement:
     """Saves a variable, and restores it on any number of ranks. This base class is for replicated variables."""
 
     key = "v"  # the prefix of its arrays in a checkpoint
+    is_sharded = False  # whether `shard_weights` keeps its values, and the variable itself is empty
 
     def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
         """Gathers the variable's values on all ranks; all must call it."""

@@ -32,6 +32,9 @@ class Component:
         """What it is in the table of `tfdist.compatibility`."""
         return {}
 
+    def on_variable_created(self, variable: tf.Variable) -> None:
+        """After a variable was created in the strategy's scope, perhaps on this rank alone."""
+
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         """Before the ranks communicate for a `fit`; it may change the arguments."""
 
