@@ -91,7 +91,7 @@ class CheckpointAndResume(ControlCallback):
         self.every_steps = every_steps
         self._resumed: Checkpoint | None = None
         self._begun_at = self._saved = -1
-        self._saved_step = 0
+        self._saved_step = self._next_step = 0
         self._ended, self._has_warned = 0, False
         self._file = self.directory
         self._script: dict[str, object] = {}
@@ -131,6 +131,7 @@ class CheckpointAndResume(ControlCallback):
             self._save(running_fit().epochs.position_within_epoch(self._epoch, batch))
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
+        self._next_step = batch + 1
         if self._resumed is None:
             return
         # Keras 2 creates its metrics in the first step.
@@ -141,13 +142,22 @@ class CheckpointAndResume(ControlCallback):
         self._resumed = None
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._ended = epoch + 1
+        self._ended, self._next_step = epoch + 1, 0
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved:
             self._save(running_fit().epochs.position_between_epochs(self._ended, has_begun=False))
         _trained[self.directory.resolve()] = weakref.ref(self.model)
         clear_resume_epoch(self.model)
+
+    def on_preemption(self) -> None:
+        """Saves the current position, and returns once that is committed; all ranks call it after a step or an epoch."""
+        epochs = running_fit().epochs
+        if self._next_step:
+            across = epochs.position_between_epochs(self._epoch, has_begun=True)._replace(step=self._next_step)
+            self._save(across if across.read else epochs.position_within_epoch(self._epoch, self._next_step))
+        elif self._ended > self._saved:
+            self._save(epochs.position_between_epochs(self._ended, has_begun=False))
 
     def save_now(self, position: TrainingPosition) -> bool:
         """Writes a checkpoint at the position where a `fit` is ending early; returns whether it did."""
