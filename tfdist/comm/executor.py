@@ -19,7 +19,7 @@ from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 from tfdist.comm.reducers.base import BucketReducer, Message, Steps
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
-from tfdist.comm.reducers.to_owner import OwnerReducer
+from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
@@ -164,19 +164,29 @@ class Executor:
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Broadcasts each value from its owner."""
-        return self._by_owner(self._owner_reducer.from_owners, [[value] for value in values], owners)
+        found = self._by_owner(self._owner_reducer.from_owners, [[value] for value in values], owners)
+        return [own if value is None else value for value, own in zip(found, values, strict=True)]
 
     def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+        # XLA computes values straight into their buckets, and would need a segment for each one that waits.
+        chunks = None if is_compiled() else Chunks(values, self._fusion_bytes // self._owner_reducer.size)
+        places = [owners[source] for source in chunks.sources] if chunks else owners
+
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
-            return (yield from collective(self.local.all_reduce(on_wire), [owners[index] for index in bucket]))
+            results = yield from collective(self.local.all_reduce(on_wire), [places[index] for index in bucket])
+            return list(map(chunks.complete, bucket, results)) if chunks else results
 
         def plan(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int) -> list[list[int]]:
-            return plan_owner_buckets(sizes_bytes, dtypes, owners, full_bytes(sum(sizes_bytes), fusion_bytes))
+            return plan_owner_buckets(sizes_bytes, dtypes, places, full_bytes(sum(sizes_bytes), fusion_bytes))
 
-        return self._in_buckets(values, steps, plan)
+        if chunks is None:
+            return self._in_buckets(values, steps, plan)
+        found = zip(chunks.sources, self._in_buckets(chunks.values, steps, plan, is_bounded=True), strict=True)
+        whole = {source: result for source, result in found if result is not None}
+        return [whole.get(source) for source in range(len(values))]
 
     def _in_buckets(
-        self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]]
+        self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]], *, is_bounded: bool = False
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
         on_wire = [[cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
@@ -185,15 +195,17 @@ class Executor:
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets)
         with tf.device(self.local.first):
-            found = self._run(
-                [steps(number, bucket, [on_wire[index] for index in bucket]) for number, bucket in enumerate(buckets)]
-            )
+            each = [steps(number, bucket, [on_wire[index] for index in bucket]) for number, bucket in enumerate(buckets)]
+            found = self._run(each, is_bounded=is_bounded)
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
         return [None if result is None else cast(result, dtype) for result, dtype in given]
 
-    def _run(self, buckets: list[Steps]) -> list[list[tf.Tensor]]:
-        """Interleaves the buckets: the first message of a new one, then the next message of each active one."""
+    def _run(self, buckets: list[Steps], *, is_bounded: bool = False) -> list[list[tf.Tensor]]:
+        """Interleaves the buckets: the first message of a new one, then the next message of each active one.
+
+        If it `is_bounded`, a bucket is packed only once the last that is no longer active is unpacked, so that few are in memory.
+        """
         sums: list[Copies] = [[] for _ in buckets]
         replies: dict[int, object] = {}
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
@@ -201,15 +213,17 @@ class Executor:
         if not tf.executing_eagerly() and self._backend is self._backend.host:
             with outside_xla():
                 gate = [self._graph_barrier("reduce"), *([self._read_token()] if self._backend.in_order else [])]
-        waiting, active = list(range(len(buckets))), list[int]()
+        waiting, active, unpacked = list(range(len(buckets))), list[int](), list[object]()
         while waiting or active:
             active = waiting[:1] + active
             waiting = waiting[1:]
             for bucket in list(active):
                 # Buckets are prepared in this order too, or the first one would wait for the work of others.
-                with tf.control_dependencies(gate):
-                    message, sums[bucket] = _next(buckets[bucket], replies.pop(bucket, None))
+                reply = replies.pop(bucket, None)
+                with tf.control_dependencies([] if is_bounded and reply is not None else gate + unpacked):
+                    message, sums[bucket] = _next(buckets[bucket], reply)
                 if message is None:
+                    unpacked = [each for each in (reply, *sums[bucket]) if is_bounded and each is not None]
                     active.remove(bucket)
                     continue
                 gate = gate if message.ready is None else [message.ready]

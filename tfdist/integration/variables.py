@@ -103,6 +103,8 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
     def _get(self) -> tf.Variable:
         placement = self.tfdist_placement
         if tf.executing_eagerly() and isinstance(placement, Owned) and not placement.is_whole:
+            if placement.fetch is not None:
+                return placement.fetch()
             raise UsageError(
                 "A variable that another rank owns was read within `fit`. In a pipeline over ranks, read the weights of other "
                 "stages in `on_epoch_end`. Their optimizer state, like that of `shard_optimizer`, is gathered when `fit` ends: "

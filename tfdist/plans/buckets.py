@@ -87,7 +87,7 @@ def plan_owner_buckets(
     ```
 
     The shortest shard takes its owner's last remaining tensor, which the backward pass produces first. A bucket is full once it has
-    `fusion_bytes` and at most 5 % of padding.
+    `fusion_bytes` and at most 5 % of padding, apart from that of owners with no tensors left, which no plan avoids.
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
@@ -102,8 +102,9 @@ def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: 
     bucket: list[int] = []
     shard_bytes = dict.fromkeys(left, 0)
     while any(left.values()):
-        total_bytes, sent_bytes = sum(shard_bytes.values()), max(shard_bytes.values()) * len(shard_bytes)
-        if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
+        longest, growing = max(shard_bytes.values()), [shard_bytes[owner] for owner in left if left[owner]]
+        is_level = any(longest * len(shards) <= _MAX_PADDING * sum(shards) for shards in (list(shard_bytes.values()), growing))
+        if bucket and is_level and longest * len(left) >= fusion_bytes:
             break
         owner = min((owner for owner in left if left[owner]), key=lambda owner: (shard_bytes[owner], -left[owner][-1]))
         bucket.append(left[owner].pop())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 
+import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
@@ -20,6 +22,11 @@ from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import exchange_to_owners
 from tfdist.plans.assignment import assign_to_ranks
+from tfdist.sharding.on_demand import OnDemandState
+from tfdist.state.initial_values import fingerprint
+from tfdist.state.placement import placement_of
+from tfdist.state.store import replicated
+from tfdist.state.training_state import build_optimizer
 from tfdist.step.components import Pairs, Reduce
 from tfdist.step.partition import PartitionedUpdater, SPLIT_BY_ROWS
 from tfdist.step.runner import runner_of
@@ -51,13 +58,13 @@ class OptimizerSharding(PartitionedUpdater):
         return {Feature.SHARDING: True}
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
-        """The place of the rank that updates each variable, or `SPLIT_BY_ROWS`."""
-        if any(not hasattr(variable, "tfdist_owner") for variable in variables):
+        """The place of the rank that updates each variable, or `SPLIT_BY_ROWS`; each rank updates its shard of a sharded one."""
+        if any(not hasattr(variable, "tfdist_owner") for variable in _unsharded(variables)):
             self._assign_owners(variables)
-        return [variable.tfdist_owner for variable in variables]
+        return [self.place if placement_of(variable).is_sharded else variable.tfdist_owner for variable in variables]
 
     def _assign_owners(self, variables: Sequence[tf.Variable]) -> None:
-        parts = _layer_groups(variables)
+        parts = [part for part in map(_unsharded, _layer_groups(variables)) if part]
         fair_share_bytes = sum(_size_bytes(each) for part in parts for each in part) / len(self._first)
         for variable in [
             part[0] for part in parts if _size_bytes(part[0]) > fair_share_bytes and _can_split(part[0], len(self._first))
@@ -105,6 +112,7 @@ class OptimizerSharding(PartitionedUpdater):
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         """Broadcasts the new values of each variable from its owner."""
+        variables = _unsharded(variables)
         values, places, parts = list[Gradient](), list[int](), list[slice]()
         for variable, owner in zip(variables, self.owners(variables), strict=True):
             pieces = [first_copy(variable).read_value()] if owner != SPLIT_BY_ROWS else self._pieces(variable)
@@ -136,7 +144,27 @@ class OptimizerSharding(PartitionedUpdater):
             for inner in leaves(optimizer) if optimizer is not None else ():
                 if _UPDATES[0 if KERAS_3 else 1] not in vars(inner) and _UPDATES[2] not in vars(inner):
                     _hook(inner)
+            if call.method == "fit" and optimizer is not None:
+                self._broadcast_loaded_state(call.model)
             self.release(optimizer)
+
+    def _broadcast_loaded_state(self, model: keras.Model) -> None:
+        """If rank 0 alone has loaded a file, the owners need its state before it releases that."""
+        slots, checksum = replicated([slot for slot, _ in self._held(model.optimizer)]), 0
+        for slot in slots:
+            checksum = fingerprint(first_copy(slot), checksum, is_thorough=True)
+        found = self._group.all_gather_stacked(np.array([len(slots), checksum]), "fit: compare optimizer state")
+        if (found != found[0]).any():
+            with model.distribute_strategy.scope():
+                build_optimizer(model)
+            self._runner.initial_values.broadcast([slot for slot, _ in self._held(model.optimizer)])
+
+    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> contextlib.AbstractContextManager[None]:
+        return OnDemandState([slot for slot, _ in self._held(optimizer)], self._group).readable()
+
+
+def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
+    return [variable for variable in variables if not placement_of(variable).is_sharded]
 
 
 def _hook(inner: keras.optimizers.Optimizer) -> None:

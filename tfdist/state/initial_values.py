@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import logging
 import re
@@ -14,12 +15,14 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
-from tfdist._compat.variables import all_variables, finalize_layers, first_copy, read_copy, total_of, training_variables_of
+from tfdist._compat.variables import all_variables, copies, finalize_layers, first_copy, total_of, training_variables_of
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.state.chunks import broadcast_chunks, CHUNK_BYTES, view_of
 from tfdist.state.store import assign, replicated
 
 _log = logging.getLogger(__name__)
+_LARGE = 2**15  # elements; sending fewer is as fast as checking them
 _COMPARED = 1024  # elements of each variable before `predict` and `evaluate`, which a script may call often
 
 
@@ -66,7 +69,7 @@ class InitialValues:
         fingerprints = np.zeros(2, np.int64)  # of everything else, and of the learning rate
         for variable in variables:
             index = int(variable is rate)
-            fingerprints[index] = _fingerprint(first_copy(variable), fingerprints[index], is_thorough=is_thorough)
+            fingerprints[index] = fingerprint(first_copy(variable), fingerprints[index], is_thorough=is_thorough)
         found = self._group.all_gather_stacked(fingerprints, "compare weights")
         differs = found != found[0]
         if not differs.any():
@@ -85,10 +88,23 @@ class InitialValues:
             return
         shapes = ", ".join(f"{_portable_name(variable)} {tuple(variable.shape)}" for variable in variables)
         self._group.barrier(lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}")
-        for variable in variables:
+        zeros = self._zero_slots(variables)
+        for variable in (each for each in variables if id(each) not in zeros):
             total = total_of(variable)
-            value = first_copy(variable) if total is None else total
-            assign(variable, self._group.broadcast_array(value.numpy()))
+            if total is None:
+                broadcast_chunks(variable, self._group)
+            else:
+                assign(variable, self._group.broadcast_array(total.numpy()))
+
+    def _zero_slots(self, variables: list[tf.Variable]) -> set[int]:
+        """The ids of the large slots that are zero on all ranks, and need not be sent: two thirds of a new model with Adam."""
+        slots = [each for each in variables if getattr(each, "tfdist_slot_of", None) is not None and each.dtype.is_floating]
+        slots = [slot for slot in slots if (slot.shape.num_elements() or 0) >= _LARGE]
+        if not slots:
+            return set()
+        local = [all(tf.reduce_min(each) == 0 == tf.reduce_max(each) for each in map(view_of, copies(slot))) for slot in slots]
+        are_zero = self._group.all_gather_stacked(np.array(local, np.int8), "compare new optimizer state").all(0)
+        return {id(slot) for slot, is_zero in zip(slots, are_zero, strict=True) if is_zero}
 
 
 def _portable_name(variable: tf.Variable) -> str:
@@ -98,17 +114,18 @@ def _portable_name(variable: tf.Variable) -> str:
     return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])
 
 
-def _fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
+def fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
     """A checksum of the first elements, or of all: these are summed as integers, which is as fast as reading them."""
     try:
-        values = read_copy(variable)
+        values = view_of(variable)
     except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):  # the first run of a step initializes it
         return before
-    if not is_thorough and "GPU" in variable.device:  # only the compared elements are copied to the host
-        values = tf.reshape(values, [-1])[:_COMPARED]
-    numbers = np.ascontiguousarray(np.asarray(values)).ravel()  # `numpy()` would copy
-    fingerprint = zlib.crc32(numbers[:_COMPARED].tobytes(), before)
-    if is_thorough and numbers.size > _COMPARED:
-        whole = numbers.view(np.uint8)[: numbers.nbytes // 8 * 8].view(np.uint64)
-        fingerprint = zlib.crc32(np.add.reduce(whole).tobytes() + numbers.view(np.uint8)[whole.nbytes :].tobytes(), fingerprint)
-    return fingerprint
+    is_on_gpu = "GPU" in variable.device  # whose elements are copied to the host a chunk at a time
+    with tf.device(variable.device) if is_on_gpu else contextlib.nullcontext():
+        flat = tf.reshape(values, [-1]) if is_on_gpu else np.asarray(values).ravel()  # `numpy()` would copy
+        checksum, step = zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before), CHUNK_BYTES // variable.dtype.size
+        for start in range(_COMPARED, len(flat) if is_thorough else 0, step):
+            chunk = np.asarray(flat[start : start + step]).view(np.uint8)
+            words = chunk[: chunk.size // 8 * 8].view(np.uint64)
+            checksum = zlib.crc32(np.add.reduce(words).tobytes() + chunk[words.nbytes :].tobytes(), checksum)
+    return checksum

@@ -1,12 +1,13 @@
 """Placements: how a variable's values are distributed over ranks."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.variables import all_copies, copies, fill, first_copy, read_copy
+from tfdist._compat.variables import all_copies, copies, fill, first_copy
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.state.chunks import chunk_indices, Index, read_chunk, view_of, write_chunk
 
 
 class Placement:
@@ -33,7 +34,7 @@ class Placement:
 
     def read_local(self, variable: tf.Variable) -> tf.Tensor:
         """Those elements in any shape, without a copy. All ranks call it, and `write_local`, for the same variables in order."""
-        return read_copy(first_copy(variable))
+        return view_of(first_copy(variable))
 
     def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
         """Assigns them from a flat array."""
@@ -61,16 +62,38 @@ class _PerRank(_Partial):
 class Owned(Placement):
     """Held by one rank, or by one of each host, of which `owner` is the first; empty on the others."""
 
+    fetch: Callable[[], tf.Variable] | None = None  # gets the whole values, while other ranks are ready to send them
+
     def __init__(self, owner: int, *, is_mine: bool) -> None:
-        self._owner = owner
+        self._holders: Sequence[int] = [owner]
         self.is_whole = is_mine  # whether this rank has all values
 
     def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        shape = tuple(variable.shape)
-        group.barrier(lambda: f"save rank {self._owner}'s state for a weight of {shape}; within `fit`, all ranks must save")
-        is_owner = group.rank == self._owner
-        value = first_copy(variable).numpy() if is_owner else np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
-        return np.asarray(group.broadcast_array(value, self._owner))
+        whole = np.empty(variable.shape, variable.dtype.as_numpy_dtype)
+        for index, chunk in self._chunks(variable, group):
+            whole[index] = chunk
+        return whole
+
+    def gather_into(self, variable: tf.Variable, group: ProcessGroup, targets: Sequence[tf.Variable]) -> None:
+        """Writes the whole values to some variables, which may be its own copies; all ranks must call it."""
+        for number, (index, chunk) in enumerate(self._chunks(variable, group)):
+            for target in targets:
+                if number == 0 and view_of(target).shape != variable.shape:
+                    with tf.device(target.device):
+                        fill(target, tf.zeros(variable.shape, variable.dtype))
+                write_chunk(target, index, chunk)
+
+    def _chunks(self, variable: tf.Variable, group: ProcessGroup) -> Iterator[tuple[Index, np.ndarray]]:
+        shape, local = tuple(variable.shape), self.read_local(variable)
+        group.barrier(lambda: f"save the state of ranks {self._holders} for a weight of {shape}; within `fit`, all ranks must save")
+        if not shape:
+            yield (), group.broadcast_array(read_chunk(local, ()), self._holders[0])
+            return
+        for holder, rows in zip(self._holders, split_rows(shape[0], len(self._holders)), strict=True):
+            like = np.broadcast_to(np.zeros((), variable.dtype.as_numpy_dtype), shape)[rows]
+            for index in chunk_indices(like.shape, like.itemsize):
+                chunk = group.broadcast_array(read_chunk(local, index) if holder == group.rank else like[index], holder)
+                yield (slice(rows.start + index[0].start, rows.start + index[0].stop), *index[1:]), chunk
 
     def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         if self.is_whole:
@@ -90,10 +113,6 @@ class OwnRows(Owned):
     def __init__(self, rows: slice, holders: Sequence[int]) -> None:
         self._rows, self._holders, self.is_whole = rows, holders, False
 
-    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        group.barrier(lambda: f"save the shards for a weight of {tuple(variable.shape)}; within `fit`, all ranks must save")
-        return np.concatenate([group.broadcast_rows(first_copy(variable).numpy(), holder) for holder in self._holders])
-
     def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
         for copy in copies(variable):
             fill(copy, saved[self._rows])
@@ -111,6 +130,11 @@ REPLICATED = Placement()  # equal on all ranks: weights, and most optimizer stat
 ACCUMULATED = Placement()  # accumulated gradients, which differ by rank until the next update; never saved in between
 PARTIAL = _Partial()  # the sum over ranks counts, as for the residuals of `DGC`; fewer ranks resume with partial sums
 PER_RANK = _PerRank()  # any rank's would do, as for optimizer state in local steps; another number of ranks resumes with the mean
+
+
+def split_rows(rows: int, holders: int) -> list[slice]:
+    """The rows that each holder has of a variable that is split by rows."""
+    return [slice(rows * place // holders, rows * (place + 1) // holders) for place in range(holders)]
 
 
 def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:

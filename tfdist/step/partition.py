@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 
 import tensorflow as tf
@@ -11,12 +12,14 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, fill
-from tfdist.state.placement import Owned, OwnRows, placement_of, REPLICATED, set_placement
+from tfdist.state.chunks import view_of
+from tfdist.state.placement import Owned, OwnRows, placement_of, REPLICATED, set_placement, split_rows
 from tfdist.step.components import Updater
 from tfdist.step.runner import StepRunner
 
 SPLIT_BY_ROWS = -1
 """In place of an owner: each rank updates some rows."""
+_MIN_SHARED = 2**14  # elements; a smaller slot is not worth comparing
 
 
 class PartitionedUpdater(Updater):
@@ -33,6 +36,30 @@ class PartitionedUpdater(Updater):
         self._runner, self._group = runner, runner.group
         self._first, self._copies = list(groups[0]), len(groups)
         self.place = next(list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks)
+        self._initial = weakref.WeakValueDictionary[tuple[str, tf.DType, float, int], tf.Variable]()
+
+    def on_variable_created(self, variable: tf.Variable) -> None:
+        """Lets new slots share one buffer of their initial value, which TensorFlow copies on write.
+
+        So the whole state never takes memory, although anything may read or load it until the first step releases it.
+        """
+        weight, size = variable.tfdist_slot_of, variable.shape.num_elements() or 0
+        if weight is None or size < _MIN_SHARED or not variable.dtype.is_floating or placement_of(weight).is_sharded:
+            return
+        for copy in copies(variable):
+            with tf.init_scope(), tf.device(copy.device):
+                if copy.is_initialized():  # else the first run of a traced step initializes it
+                    self._share(copy, size)
+
+    def _share(self, copy: tf.Variable, size: int) -> None:
+        values = tf.reshape(view_of(copy), [-1])
+        key = (copy.device, copy.dtype, float(values[0]), size if size % 64 else 0)  # an unaligned slice would be a copy
+        earlier = self._initial.get(key)
+        shared = None if earlier is None else tf.reshape(view_of(earlier), [-1])[:size]
+        if shared is not None and len(shared) == size and tf.reduce_all(shared == values):
+            fill(copy, tf.reshape(shared, copy.shape))
+        else:
+            self._initial[key] = copy
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
         return [variable.tfdist_owner for variable in variables]
@@ -64,28 +91,26 @@ class PartitionedUpdater(Updater):
 
     def _rows(self, variable: tf.Variable) -> list[slice]:
         """The rows that each rank updates of a variable that is split by rows."""
-        rows, places = variable.shape[0], len(self._first)
-        return [slice(rows * place // places, rows * (place + 1) // places) for place in range(places)]
+        return split_rows(variable.shape[0], len(self._first))
 
     def _held(self, optimizer: keras.optimizers.Optimizer | None) -> list[tuple[tf.Variable, tf.Variable]]:
         """The variables that are partitioned in `fit`, each with the weight whose owner holds it."""
         found = [(slot, variable) for each in nested(optimizer) for slot, variable in slots_of(each)]
-        return list({id(slot): (slot, variable) for slot, variable in found}.values())
+        return list({id(slot): (slot, variable) for slot, variable in found if not placement_of(variable).is_sharded}.values())
 
     def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
-        if isinstance(placement_of(held), Owned):
+        if isinstance(placement_of(held), Owned) or placement_of(variable).is_sharded:
             return
         (owner,) = self.owners([variable])
         is_mine = owner == self.place
         rows = self._rows(held)[self.place] if owner == SPLIT_BY_ROWS else slice(None if is_mine else 0)
         for copy in copies(held) if rows != slice(None) and held.shape.rank else ():
-            fill(copy, copy.read_value()[rows])
+            with tf.device(copy.device):  # a slice, even an empty one, would keep the whole buffer alive
+                fill(copy, tf.raw_ops.DeepCopy(x=view_of(copy)[rows]))
         set_placement([held], OwnRows(rows, self._first) if owner == SPLIT_BY_ROWS else Owned(self._first[owner], is_mine=is_mine))
 
     def _gather(self, variables: Iterable[tf.Variable]) -> None:
         for variable in variables:
-            if isinstance(placement_of(variable), Owned):
-                whole = placement_of(variable).save(variable, self._group)
+            if isinstance(placement := placement_of(variable), Owned):
+                placement.gather_into(variable, self._group, [] if placement.is_whole else copies(variable))
                 set_placement([variable], REPLICATED)
-                for copy in copies(variable):
-                    fill(copy, whole)

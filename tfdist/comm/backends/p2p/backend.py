@@ -70,14 +70,19 @@ class PlannedSubgroup(Subgroup):
         self._all_reduce = PlannedAllReduce(self._runner, lambda length, itemsize: ring(self.size, length))
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._call(lambda array: np.split(self._scatter(array), self.size)[self.rank], tensor, name)
+        def scatter(array: np.ndarray) -> np.ndarray:
+            shard = self._pool.take_rounded(array.size // self.size, array.dtype)  # a view would keep the whole tensor alive
+            shard[:] = self._scatter(array)[self.rank * shard.size : (self.rank + 1) * shard.size]
+            return shard
+
+        return self._call(scatter, tensor, name)
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return self._call(self._all_reduce, tensor, name)
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         def gather(array: np.ndarray) -> np.ndarray:
-            whole = self._pool.take(array.size * self.size, array.dtype)
+            whole = self._pool.take_rounded(array.size * self.size, array.dtype)
             whole[self.rank * array.size : (self.rank + 1) * array.size] = array
             return self._gather(whole)
 

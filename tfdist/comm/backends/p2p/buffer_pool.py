@@ -35,6 +35,10 @@ class BufferPool:
         start = -buffer.ctypes.data % ALIGNMENT_BYTES
         return buffer[start : start + size_bytes].view(dtype)
 
+    def take_rounded(self, length: int, dtype: np.dtype[np.generic]) -> np.ndarray:
+        """The same from a buffer whose length is a power of two, so that arrays of similar lengths share their buffers."""
+        return self.take(1 << (length - 1).bit_length(), dtype)[:length]
+
     def _free(self, size_bytes: int) -> np.ndarray:
         buffers = self._buffers[size_bytes] = self._buffers.pop(size_bytes, [])  # moves it to the end
         if len(self._buffers) > _MAX_SIZES:

@@ -57,9 +57,7 @@ class PlanRunner:
 
     def begin(self, schedule: RankSchedule, array: np.ndarray) -> Flow:
         """Like `run`, without blocking: call `progress` until the flow has no messages left."""
-        # Powers of two, so that buckets of nearly the same size share their buffers.
-        scratch = self._pool.take(1 << (schedule.added - 1).bit_length(), array.dtype)
-        flow = Flow(schedule, array, scratch)
+        flow = Flow(schedule, array, self._pool.take_rounded(schedule.added, array.dtype))
         for message, chunk in enumerate(schedule.receives):
             self._track(self._transport.receive(flow.views[message], chunk.peer), flow, message)
         for message, chunk in enumerate(schedule.sends, len(schedule.receives)):
