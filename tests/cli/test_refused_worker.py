@@ -33,7 +33,7 @@ def test_the_launcher_adds_no_more_workers(size, lost, is_replaced, code, monkey
 
 
 def test_the_wrapper_keeps_the_code(tmp_path):
-    argv = [sys.executable, "-m", "tfdist.cli.rank", "sh", "-c", f'touch "${SAVES}"; exit {STATE_REFUSED}']
+    argv = [sys.executable, "-m", "tfdist.cli.rank", "sh", "-c", f'printf saving > "${SAVES}"; exit {STATE_REFUSED}']
     assert subprocess.run(argv, env=launch_environ(tmp_path), timeout=60, check=False).returncode == STATE_REFUSED
 
 

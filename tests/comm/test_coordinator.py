@@ -15,7 +15,9 @@ from tests.errors import refused
 from tfdist.comm import coordinator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.local import LocalControlPlane
-from tfdist.comm.coordinator import are_equal, Coordinator, terms
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.health import monitor
+from tfdist.comm.health.consistency import are_equal, terms
 from tfdist.errors import RankMismatchError
 
 
@@ -132,7 +134,7 @@ def test_a_lost_connection_is_explained(create_ranks, monkeypatch):
 
 
 def test_a_slow_rank_is_reported_once(create_ranks, monkeypatch, caplog):
-    monkeypatch.setattr(coordinator, "_WARN_AFTER_S", 0.2)
+    monkeypatch.setattr(monitor, "_WARN_AFTER_S", 0.2)
     with caplog.at_level(logging.WARNING):
         on_all(create_ranks(2), lambda each, rank: (time.sleep(rank), each.barrier("fit")))
     assert caplog.text.count("other ranks, about to: fit") == 1

@@ -20,7 +20,8 @@ from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
 from tfdist.cli.signals import kill_tree, send, STOP
 from tfdist.cli.start import Job, ssh_command
-from tfdist.cluster.launch import LEFT_OUT, NOBODY_LEFT, STATE_REFUSED
+from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, NOBODY_LEFT, PREEMPTED, STATE_REFUSED
+from tfdist.cluster.outcome import exit_code
 
 _TIMEOUT_S = 1.0
 _PAUSE_S = 0.05
@@ -44,11 +45,16 @@ def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str, jo
         pump.join()
     if signal.SIGINT in received:
         return 128 + signal.SIGINT
+    first_code, by_outcomes = next(filter(None, outputs[1].exited.values()), 0), exit_code(outputs[1].outcomes)
     if signal.SIGTERM in received and launcher != "tensorflow":
-        return next(filter(None, outputs[1].exited.values()), 128 + signal.SIGTERM)
+        return first_code or by_outcomes or 128 + signal.SIGTERM
+    # horovodrun has one code for all failures, and an elastic mpirun may have none.
+    code = PREEMPTED if PREEMPTED in (first_code, by_outcomes) else code or by_outcomes
     if reason := _failure_summary(*outputs, has_failed=code != 0):
         begins_line = all(output.shown[-1:] in ("", "\n") for output in outputs)
         sys.stderr.write(("" if begins_line else "\n") + reason)
+    if code == by_outcomes == FAILED_AFTER:
+        sys.stderr.write("The chief did not finish its script after training, so the model may not have been saved.\n")
     return code if code >= 0 else 128 - code
 
 

@@ -12,6 +12,7 @@ _MARKER = "\x02"
 _REPORT_LINE = re.compile(f"{_MARKER}(\\d+):([^{_MARKER}\n]*)\n?")
 _STARTED = re.compile(rf"{_MARKER}started (\d+) ([1-9]\d*) (\S+) (\w\S*)")
 _EXITED = re.compile(rf"{_MARKER}exited (\d+) (\d+)")
+_OUTCOME = re.compile(rf"{_MARKER}outcome \d+ (\w+)")
 _PREFIX = re.compile(r"\[(?:\d+,)?\d+\]<(?:stdout|stderr)>:")  # horovodrun's
 _ERROR = re.compile(r"[\w.]*(Error|Exception|Interrupt|Exit)\b")
 # The launchers' own failure messages, which ours replace: mpirun prints a box between two rules, horovodrun a traceback.
@@ -31,7 +32,7 @@ def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> byte
 
 
 def encode_event(rank: int, event: str, *values: object) -> bytes:
-    """Encodes that a rank has "started", with its wrapper's process id, host name and ssh address, or "exited", with its code."""
+    """Encodes "started", with the wrapper's process id, host name and ssh address; "exited", with the code; or an "outcome"."""
     return f"{_MARKER}{event} {rank} {' '.join(map(str, values))}\n".encode()
 
 
@@ -42,6 +43,7 @@ class Output:
         self._keeps_prefixes = keeps_prefixes
         self.started: dict[int, tuple[int, str, str]] = {}  # the values of `encode_event`, by rank
         self.exited: dict[int, int] = {}
+        self.outcomes: set[str] = set()
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
         self._partial, self._begins_line = "", True
         self._rule, self._in_launcher_message = "", False
@@ -73,6 +75,7 @@ class Output:
             self.failures.setdefault(int(rank), []).append(text)
         self.started |= {int(rank): (int(pid), host, address) for rank, pid, host, address in _STARTED.findall(line)}
         self.exited |= {int(rank): int(code) for rank, code in _EXITED.findall(line)}
+        self.outcomes.update(_OUTCOME.findall(line))
         line, marker, _ = line.partition(_MARKER)
         if not begins or (marker and not line):
             return line

@@ -40,6 +40,7 @@ def main() -> None:
     launcher, mode, grace_period = "", "first", str(GRACE_PERIOD_S)
     if argv[0].startswith("--job="):
         launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
+    saves = os.environ[SAVES] = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
     script = os.getpid()
     if mode == "exec" and os.fork():
         os.execvp(argv[0], argv)
@@ -52,11 +53,11 @@ def main() -> None:
         _report(encode_event(rank, "started", os.getpid(), host, os.environ.get("HOROVOD_HOSTNAME") or host))
     if mode == "exec":
         supervisor.watch(script, lambda: os.getppid() == script)
+        if outcome := _take_outcome(saves):
+            _report(encode_event(rank, "outcome", outcome))
         return
     stdout, stderr = (subprocess.PIPE, subprocess.STDOUT) if rank and mode == "first" else (None, None)
-    saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")  # a script cannot see its own exit code
-    environ = {**os.environ, SAVES: saves}
-    child = subprocess.Popen(argv, env=environ, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace")
+    child = subprocess.Popen(argv, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace")
     tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
     reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
@@ -66,15 +67,25 @@ def main() -> None:
     if code and not was_terminated:
         _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
         time.sleep(_GRACE_S if rank else 0)
-    if os.path.exists(saves):
-        os.remove(saves)
-        code = FAILED_AFTER if code not in (0, LEFT_OUT, STATE_REFUSED) and not was_terminated else code
+    outcome = _take_outcome(saves)
+    if outcome and code not in (LEFT_OUT, STATE_REFUSED):
+        if outcome in ("saving", "saved"):  # a script cannot see its own exit code
+            outcome, code = "saving" if code else "saved", FAILED_AFTER if code and not was_terminated else code
+        if launcher:
+            _report(encode_event(rank, "outcome", outcome))
     code = code if code >= 0 else 128 - code
     if reports_events:
         _report(encode_event(rank, "exited", code))
     if code:
         supervisor.linger()
     sys.exit(code)
+
+
+def _take_outcome(path: str) -> str:
+    with contextlib.suppress(FileNotFoundError), open(path) as file:
+        os.remove(path)
+        return file.read()
+    return ""
 
 
 def end_with_parent(number: int = signal.SIGTERM) -> None:

@@ -21,7 +21,7 @@ from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
 from tfdist.cli.text import decode
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.driver import count_gpus
-from tfdist.cluster.launch import KEY
+from tfdist.cluster.launch import KEY, STALL_TIMEOUT, timeout_s
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError
 
@@ -53,12 +53,17 @@ def run(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the command and exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the command as JSON and exit.")] = False,
     grace_period: Annotated[float, typer.Option(min=0, help="Seconds that ranks have from SIGTERM to SIGKILL.")] = GRACE_PERIOD_S,
+    stall_timeout: Annotated[
+        float | None, typer.Option(min=0, help="End a job that a rank stalls for so many seconds; 0: never. Default: 1800 in fit.")
+    ] = None,
 ) -> None:
     """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
 
     tfdist run -np 2 train.py --epochs 3
     """
+    settings = {} if stall_timeout is None else {STALL_TIMEOUT: f"{stall_timeout:f}".rstrip("0").rstrip(".")}
     try:
+        timeout_s({**os.environ, **settings}, STALL_TIMEOUT, 0)
         names = _given_hosts(hosts, hostfile) or read_allocation(os.environ, processes)
         if host_script and not names:
             names, processes = first_hosts(host_script, processes, min_processes, max_processes)
@@ -72,7 +77,7 @@ def run(
     mode = "exec" if chosen == "mpirun" and job.min_processes else "all" if all_output else "first"
     follows = chosen != "none"
     rank_argv = ("-m", "tfdist.cli.rank", f"--job={chosen},{mode},{grace_period:g}", *script_argv(job.argv, sys.executable))
-    start, variables = job_command(dataclasses.replace(job, argv=rank_argv) if follows else job, chosen)
+    start, variables = job_command(dataclasses.replace(job, argv=rank_argv) if follows else job, chosen, settings)
     if as_json:
         typer.echo(json.dumps({"launcher": chosen, "processes": job.size, "command": start, "environ": variables}, indent=1))
         return
@@ -108,15 +113,15 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
     return names
 
 
-def job_command(job: Job, launcher: str) -> tuple[list[str], dict[str, str]]:
+def job_command(job: Job, launcher: str, settings: dict[str, str] | None = None) -> tuple[list[str], dict[str, str]]:
     """The command line and the extra environment variables that start a job with this Python."""
     # mpirun gives a script a terminal, also where its output goes to a file.
     level = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
     if launcher != "none":
         level["PYTHONHASHSEED"] = "0"  # or each process would have its own order of a set, such as that of a vocabulary
     wanted = level if sys.stdout.isatty() else level | {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
-    quiet = {name: value for name, value in wanted.items() if name not in os.environ}
-    environ = {"PATH": "", **quiet, **os.environ}
+    quiet = {name: value for name, value in wanted.items() if name not in os.environ} | (settings or {})
+    environ = {"PATH": "", **os.environ, **quiet}
     start, variables = command(job, launcher, sys.executable, find_program(launcher) or launcher, environ, root=os.geteuid() == 0)
     return start, quiet | variables
 

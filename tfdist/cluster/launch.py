@@ -14,7 +14,8 @@ MIN_RANKS = "TFDIST_MIN_NP"  # training continues after the loss of ranks while 
 JOINING = "TFDIST_JOIN"  # this process joins a running job
 PATIENCE = "TFDIST_DROP_SLOW_S"  # how long a straggler may keep the others waiting
 JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
-SAVES = "TFDIST_SAVES"  # a file that the chief creates when it exits after training, so that no other rank saves for it
+SAVES = "TFDIST_SAVES"  # a file in which a rank of an elastic job keeps its `Outcome`
+STALL_TIMEOUT = "TFDIST_STALL_TIMEOUT_S"  # how long a job may make no progress
 SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
 COLLECTIVES = "TFDIST_COLLECTIVES"  # "device" or "host"; by default the first on GPUs, and the second on CPUs
 COLLECTIVE_PORT = "TFDIST_COLLECTIVE_PORT"  # the first of the ports on which TensorFlow connects a host's processes
@@ -22,10 +23,19 @@ LOCAL_SLOT = "TFDIST_LOCAL_SLOT"  # which share of its host's GPUs a process of 
 KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 # Exit codes.
 TOO_FEW = 75  # too few ranks remain: a restart may help
+PREEMPTED = TOO_FEW  # a signal has stopped training in order: restart likewise
 NOBODY_LEFT = 69  # a joining worker found no rank to join
 FAILED_AFTER = 70  # the chief failed after training, and may not have saved
 LEFT_OUT = 76  # the other ranks have evicted this process
 STATE_REFUSED = 78  # a callback's state cannot be sent to this joining worker, nor to any other
+
+
+def timeout_s(environ: Mapping[str, str], name: str, default_s: float) -> float:
+    """The time-out that a variable sets; 0 for no limit."""
+    text = environ.get(name) or str(default_s)
+    if not text.replace(".", "", 1).isdecimal():
+        raise InvalidArgumentError(f"{name} must be a number of seconds, or 0 for no limit.", **{name: text})
+    return float(text)
 
 
 def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:

@@ -1,7 +1,7 @@
 """The coordinator: barriers that check that all ranks are about to do the same thing."""
 
 import atexit
-import functools
+import contextlib
 import json
 import logging
 import sys
@@ -17,16 +17,17 @@ import numpy as np
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.settings import differences
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.health.consistency import are_equal, mismatch, terms
+from tfdist.comm.health.monitor import describe_error, Monitor, Wait
 from tfdist.errors import RankMismatchError
 
 _log = logging.getLogger(__name__)
 
-_WARN_AFTER_S = 60.0
 _LEAVE_AFTER_ERROR_S = 10.0
 _EXIT_DELAY_S = 1.0
 _POLL_S = 0.2
 _LEAVING = 2**32  # more than there are ranks, so that one integer counts both the present and the leaving ones
-_REQUEST = 2**32  # likewise for join requests and those of `request`
+_PREEMPTED, _REQUEST = 2**21, 2**42  # likewise for join requests, preempted ranks and those of `request`
 _coordinators: list["Coordinator"] = []  # process-wide, as `sys.excepthook` is, which reports to them
 
 
@@ -53,6 +54,9 @@ class Coordinator:
         is_elastic: Whether the other ranks continue when one has failed.
         has_join_request: Whether a worker has asked this rank to join.
         has_join_requests: Whether a worker had asked any rank, as of the last barrier.
+        is_preempted: Whether a signal has asked this rank to stop.
+        is_any_preempted: Whether one had asked any rank, as of the last barrier.
+        monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each rank; empty for none.
     """
 
@@ -60,12 +64,15 @@ class Coordinator:
         self._control, self.is_elastic = control, is_elastic
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
-        self._peer_has_left = self.has_join_requests = False
+        self._peer_has_left = self.has_join_requests = self.is_preempted = self.is_any_preempted = False
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.data = DataReport(str, lambda fingerprints, _: f"All ranks must read the same data; fingerprints: {fingerprints}.")
+        self.monitor = Monitor(control, self._release, is_elastic=is_elastic)
+        self._lacks_mailbox, self._lock = True, threading.RLock()
+        self._releaser: threading.Thread | None = None
         if not self._is_closed:
-            self._watchdog = _Watchdog(control)
+            self.monitor.start()
             self._watch_exit()
 
     def barrier(self, purpose: str, value: int = 0, fingerprint: int = 0) -> int:
@@ -77,7 +84,7 @@ class Coordinator:
             fingerprint: Of the data that was read; must be equal on all ranks that have read any. 0 for none.
         """
         if self._control.size == 1:
-            self.has_join_requests = self.has_join_request()
+            self.has_join_requests, self.is_any_preempted = self.has_join_request(), self.is_preempted
             return value
         return self._exchange(purpose, value, fingerprint)
 
@@ -119,27 +126,58 @@ class Coordinator:
         """Continues with the remaining ranks."""
         self._is_closed = self.has_join_requests = False
 
+    def _release(self, number: int, reason: str) -> None:
+        """Enters the barrier of this number, in which others wait for a `fit` that has raised here, while the script runs on."""
+
+        def enter() -> None:
+            with contextlib.suppress(RankMismatchError):
+                self._reduce(Wait(reason, leaves=True), stays=True)
+
+        with self._lock:
+            is_free = self.monitor.waiting is None and not (self._releaser and self._releaser.is_alive())
+            if is_free and self.monitor.num_barriers < number:
+                self.monitor.enter_barrier(Wait(reason))
+                self._releaser = threading.Thread(target=enter, daemon=True, name="tfdist-release")
+                self._releaser.start()
+
     def _exchange(self, text: str, value: int = 0, fingerprint: int = 0, *, leaves: bool = False, is_request: bool = False) -> int:
-        self._watchdog.waiting = (time.monotonic(), text)
+        while True:
+            with self._lock:
+                releaser = self._releaser
+                if releaser is None or releaser is threading.current_thread() or not releaser.is_alive():
+                    self.monitor.enter_barrier(wait := Wait(text, leaves, is_request))
+                    break
+            releaser.join()
+        total = self._reduce(wait, value, fingerprint)
+        if self._lacks_mailbox and not leaves:  # no sooner, since Horovod's connections initialize TensorFlow
+            self._lacks_mailbox, self.monitor.mailbox = False, self._control.open_mailbox()
+        return total
+
+    def _reduce(self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False) -> int:
+        text, leaves, is_request = wait
         purpose_terms = terms(f"{leaves} {text}")
         data_terms = (1, *terms(str(fingerprint))) if fingerprint else (0, 0, 0, 0, 0)
-        asks = (not leaves and self.has_join_request()) + is_request * _REQUEST
+        asks = (not leaves and self.has_join_request()) + self.is_preempted * _PREEMPTED + is_request * _REQUEST
         local = np.array([value, 1 + leaves * _LEAVING, asks, *purpose_terms, *data_terms], np.int64)
-        while True:
-            total, present, join_requests, *sums = self._communicate(local.copy(), text, reduces=True).tolist()
-            if join_requests < _REQUEST:
-                break
-            self.serve(self._gather_texts(text if is_request else ""))
-            self._watchdog.waiting = None if is_request else (time.monotonic(), text)
-            if is_request:
-                return 0
+        try:
+            while True:
+                total, present, all_asks, *sums = self._communicate(local.copy(), text, reduces=True).tolist()
+                if all_asks < _REQUEST:
+                    break
+                self.serve(self._gather_texts(text if is_request else ""))
+                if is_request:
+                    return 0
+                self.monitor.resume_barrier(wait)
+        finally:
+            self.monitor.exit_barrier()
         leaving, count = divmod(present, _LEAVING)  # a rank may have been lost since
-        self.has_join_requests = join_requests > 0
-        self._watchdog.waiting = None
+        self.is_any_preempted, self.has_join_requests = map(bool, divmod(all_asks, _PREEMPTED))
         if not are_equal(sums[:4], count) and leaving < count:
-            texts, left = self._gather_texts(text), self._communicate(np.array([leaves]), text)
-            self._is_closed, self._peer_has_left = True, bool(left.any())
-            raise _mismatch(texts, left)
+            texts = self._gather_texts(text)
+            left, stayed = self._communicate(np.array([[leaves, stays]]), text).T
+            self._peer_has_left = bool(left.any()) and not stays
+            self._is_closed |= bool((left != stayed).any() or not left.any())
+            raise mismatch(texts, left)
         if not are_equal(sums[5:], sums[4]):
             facts = self._gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")
@@ -171,6 +209,7 @@ class Coordinator:
     def _watch_exit(self) -> None:
         patch_excepthook()
         _coordinators.append(self)
+        atexit.register(self.monitor.stop)
         atexit.register(self._leave_at_exit)
         owner = threading.current_thread()
         if owner is not threading.main_thread():
@@ -206,65 +245,7 @@ def patch_excepthook(patch: Patch) -> None:
 
     def record_failure(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         for coordinator in _coordinators:
-            coordinator._failure = f"{kind.__name__}: {error}".splitlines()[0][:400]
+            coordinator._failure = describe_error(error)
         previous(kind, error, trace)
 
     patch.set(sys, "excepthook", record_failure)
-
-
-def _mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
-    gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
-    present = [f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]]
-    if any(left[rank] and not text.endswith("ended") for rank, text in enumerate(texts)):
-        return RankMismatchError("A rank has failed, and the others cannot continue without it.", ranks="; ".join(gone + present))
-    return RankMismatchError(
-        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the same data and epochs, and give "
-        "callbacks that stop training, such as EarlyStopping, to all ranks.",
-        ranks="; ".join(gone + present),
-    )
-
-
-@functools.lru_cache(maxsize=64)
-def terms(text: str) -> tuple[int, int, int, int]:
-    """Four integers whose sums over ranks show whether all have the same text.
-
-    ```
-    a, b = the two halves of a checksum of the text          terms: a, a^2, b, b^2
-    all P ranks have the same a   <=>   P * sum of a^2 = (sum of a)^2
-    ```
-
-    So the check takes the log P rounds of an all-reduce, and no rank reads the texts of all others.
-    """
-    first, second = divmod(zlib.crc32(text.encode()), 2**16)
-    return first, first**2, second, second**2
-
-
-def are_equal(sums: Sequence[int], count: int) -> bool:
-    """Whether `count` ranks had the same text, given the sums of their terms.
-
-    Example:
-        >>> [are_equal([sum(each) for each in zip(terms("fit"), terms(other))], 2) for other in ("fit", "evaluate")]
-        [True, False]
-    """
-    first, first_squared, second, second_squared = map(int, sums)
-    return count * first_squared == first**2 and count * second_squared == second**2
-
-
-class _Watchdog:
-    """Logs one warning for each barrier that takes more than a minute."""
-
-    def __init__(self, control: ControlPlane) -> None:
-        self._control = control
-        self.waiting: tuple[float, str] | None = None  # since when, and for which purpose
-        threading.Thread(target=self._run, daemon=True, name="tfdist-watch").start()
-
-    def _run(self) -> None:
-        reported = None
-        while True:
-            time.sleep(_WARN_AFTER_S / 10)
-            waiting = self.waiting
-            if waiting is not None and waiting is not reported and time.monotonic() - waiting[0] > _WARN_AFTER_S:
-                reported = waiting
-                others = ", ".join(map(str, self._control.late_ranks()))
-                whom = f"rank {others}" if others else "other ranks"
-                _log.warning("Rank %d has waited %g s for %s, about to: %s.", self._control.rank, _WARN_AFTER_S, whom, waiting[1])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import json
 import logging
 import os
@@ -18,7 +17,7 @@ import tensorflow as tf
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import training_variables_of
-from tfdist.cluster.launch import FAILED_AFTER, JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, SAVES, STATE_REFUSED, TOO_FEW
+from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, STATE_REFUSED
 from tfdist.cluster.settings import differences
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -33,6 +32,7 @@ from tfdist.comm.serialization import Codec, dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
+from tfdist.elastic.departures import Departures
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.retry import Retrier
 from tfdist.errors import RankMismatchError, UnsupportedError, UsageError
@@ -76,7 +76,7 @@ class ElasticRecovery(Recovery):
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
         self._published: dict[str, str] = {}  # what workers may ask for before they join
         self._callback: JoinCallback | None = None
-        self._awaits_state = self.skips_fit = self._has_stepped = self._has_trained = False
+        self._awaits_state = self.skips_fit = self._has_stepped = False
         self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
         self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
         coordinator.has_join_request = lambda: self.members.mesh.join_requests.answer(self._published)
@@ -85,12 +85,16 @@ class ElasticRecovery(Recovery):
         if self.is_joining and self._planner is not None:
             self._reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
         patch_out_of_place_updates()
-        atexit.register(self._exit)
-        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child process is not this rank
+        can_evict = communicator.backend.name != "mpi"
+        self._departures = Departures(
+            self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, can_evict=can_evict
+        )
 
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
-        self._has_stepped |= trains
+        if trains and not self._has_stepped:
+            self._has_stepped = True
+            self._departures.limit_stalls()
         pending = self._runner.sync.pending_steps if trains else None
         if pending is None:
             return self._retrier.run(Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
@@ -184,12 +188,12 @@ class ElasticRecovery(Recovery):
         set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
-        self._has_trained = False
+        self._departures.begin_fit()
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         if completed:  # an evicted rank may have finished on messages that were sent before
             self.exit_if_evicted()
-        self._has_trained = completed
+        self._departures.end_fit(completed=completed)
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
         """Publishes the number and seeds of this `fit`. A joining worker adopts the seeds, or skips a finished `fit`."""
@@ -237,31 +241,18 @@ class ElasticRecovery(Recovery):
             self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
         self._state.redistribute_metrics()
+        self._departures.record()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
         self._end_if_too_few()
 
-    def _exit(self) -> None:
-        """Leaves the group at exit; or reports by the exit code a failure that the job cannot recover from."""
-        saves = self._has_trained and self._group.rank == 0  # the script saves the model, which the other ranks cannot see
-        if saves and os.environ.get(SAVES):
-            pathlib.Path(os.environ[SAVES]).touch()
-        if not self._coordinator.has_failed and (self._has_trained or not self._num_fits):  # within a `fit` it counts as lost
-            self.members.mesh.leave_group()
-        elif self._coordinator.has_failed and (self.members.mesh.is_broken or saves):
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(FAILED_AFTER if saves else TOO_FEW)
-
     def _end_if_too_few(self) -> None:
-        """Ends the job below `--min-np`, with a checkpoint if possible; the code after a `fit` may run on fewer ranks."""
-        if self._has_trained or self.is_joining or self._group.size >= (min_ranks() or 1):
-            return
-        saved = self._callback is not None and self._callback.save()
-        _log.error(
-            "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._group.size, min_ranks(),
-            "Restart the script to resume from here." if saved else "Within a `fit`, CheckpointAndResume would save it.",
-        )  # fmt: skip
-        raise SystemExit(TOO_FEW)
+        self._departures.end_if_too_few(lambda: self._callback is not None and self._callback.save())
+
+    def remove_preempted(self) -> bool:
+        return self._departures.remove_preempted()
+
+    def leave(self) -> None:
+        self.members.mesh.leave_group()
 
     def transfer_state(self) -> None:
         control, callback = self._control, self._callback

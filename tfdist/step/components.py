@@ -1,4 +1,4 @@
-"""The component interface, and the three phases of a step that a feature can supply.
+"""The component interface, and the phases of a step that a feature can supply.
 
 Each class here is also the default: plain synchronous data parallelism. A feature subclasses one of them, and knows no other.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 import tensorflow as tf
 
@@ -17,7 +17,9 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batch_source import BatchSource
+from tfdist.step.step import Step
 
+_Result = TypeVar("_Result")
 Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
 """Gradients with their variables, as optimizers take them."""
 Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradient]]
@@ -161,8 +163,34 @@ class Recovery(Component):
         """Called once for each dataset: whether the others had prepared it before this rank joined."""
         return False
 
+    def remove_preempted(self) -> bool:
+        """Ends the preempted ranks, if the others can continue without them; returns whether they do."""
+        return False
+
+    def leave(self) -> None:
+        """Tells the others that this rank exits on purpose."""
+
     def exit_if_evicted(self) -> None:
         """Ends this process if the others have continued without it."""
+
+
+class Weights(Component):
+    """Supplies the weights to all phases. By default each replica holds them whole."""
+
+    def begin_step(self) -> bool:
+        """Returns whether the step must go through `partition`."""
+        return False
+
+    def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        """Traces a step so that it works on shards."""
+        return run_phases()
+
+    def reduce_scatter(self, gradient: Gradient) -> tf.Tensor | None:
+        """The reduced gradient of a sharded variable; None if it must be all-reduced."""
+        return None
+
+    def reshard(self, model: keras.Model) -> None:
+        """Makes rank 0's values of sharded variables those of the job, and frees whole copies; all ranks must call it."""
 
 
 class Updater(Component):

@@ -7,6 +7,8 @@ import socket
 
 import numpy as np
 
+from tfdist.comm.backends.mailbox import Mailbox
+
 AWAKE_S = 1e-3
 """How long a rank busy-polls for a short message before it sleeps: a small model's steps follow each other faster."""
 
@@ -39,6 +41,10 @@ class ControlPlane(abc.ABC):
     def abort(self) -> None:
         """Ends this process and, where the backend can, all others, at once."""
         os._exit(1)
+
+    def open_mailbox(self) -> Mailbox | None:
+        """Opens a channel for out-of-band messages, if the backend has one; all ranks must call it."""
+        return None
 
     def late_ranks(self) -> list[int]:
         """The ranks that this one is waiting for, if known; called from another thread."""

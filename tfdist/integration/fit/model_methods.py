@@ -12,11 +12,14 @@ import tensorflow as tf
 from tfdist._compat.calls import Call, METHODS, record_callbacks, within
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.backends.local import LocalControlPlane
+from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
+from tfdist.preemption.handler import current_handler, PreemptionHandler
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
 
@@ -34,6 +37,15 @@ def patch_model_methods(patch: Patch) -> None:
         record_callbacks(self)
 
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
+    end_epoch = keras.callbacks.CallbackList.on_epoch_end
+
+    @functools.wraps(end_epoch)
+    def end_epoch_and_stop(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
+        end_epoch(self, *args, **kwargs)
+        if handler := current_handler():
+            handler.end_epoch(self)
+
+    patch.set(keras.callbacks.CallbackList, "on_epoch_end", end_epoch_and_stop)
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
     else:
@@ -62,19 +74,39 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         if given.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):
             given.arguments["verbose"], call.is_silenced = 0, True
         is_our_fit, completed = name == "fit" and is_ours(strategy), False
-        if is_our_fit:
-            strategy.preflight.before_fit(given.arguments)
-        with within(call):
-            try:
-                with _explaining_errors(strategy), file_callbacks_once(call):
-                    result = method(*given.args, **given.kwargs)
-                completed = True
-                return result
-            finally:
-                if is_our_fit:
-                    strategy.preflight.after_fit(self, completed=completed)
+        with _supervised(call):
+            if is_our_fit:
+                strategy.preflight.before_fit(given.arguments)
+            with within(call):
+                try:
+                    with _explaining_errors(strategy), file_callbacks_once(call):
+                        result = method(*given.args, **given.kwargs)
+                    completed = True
+                    return result
+                finally:
+                    if is_our_fit:
+                        strategy.preflight.after_fit(self, completed=completed)
 
     return run
+
+
+@contextlib.contextmanager
+def _supervised(call: Call) -> Iterator[None]:
+    """Watches a method for stalled and failed ranks, and a `fit` for preemption too."""
+    strategy = call.model.distribute_strategy
+
+    def is_in_step(error: BaseException) -> bool:
+        if isinstance(error, tf.errors.OpError):
+            return not reads_data(str(error.__cause__ or error))
+        return isinstance(error, CompilationError) or bool(call.model.run_eagerly)
+
+    with contextlib.ExitStack() as stack:
+        if is_ours(strategy):
+            stack.enter_context(strategy._coordinator.monitor.watching(call.method, is_in_step))
+        if call.method == "fit":
+            coordinator = strategy._coordinator if is_ours(strategy) else Coordinator(LocalControlPlane())
+            stack.enter_context(PreemptionHandler(call, coordinator).running())
+        yield
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Hooks around the epochs and steps of `fit`, for the sync policy."""
+"""Hooks around the epochs and steps of `fit`, for the sync policy and preemption."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TypeVar
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
+from tfdist.preemption.handler import current_handler
 from tfdist.step.runner import runner_of
 
 _Step = TypeVar("_Step")
@@ -24,15 +25,22 @@ class StepHooks:
             yield from steps
             return
         runner = runner_of(model.distribute_strategy)
+        monitor = model.distribute_strategy._coordinator.monitor if is_ours(model.distribute_strategy) else None
+        if preemption := current_handler():
+            preemption.begin_epoch()
         if is_ours(model.distribute_strategy) and not runner.sync.has_local_steps:
             runner.compare_weights(model)
         num_steps = runner.sync.begin_epoch(model)  # may differ by rank
         if num_steps is not None:
             self.set_steps(num_steps)  # type: ignore[attr-defined]
         for step in steps:
+            if monitor:
+                monitor.begin_step()
             runner.sync.begin_steps(model)
             yield step
             runner.sync.end_steps()
+            if preemption:
+                preemption.end_steps()
 
     @contextlib.contextmanager
     def catch_stop_iteration(self) -> Iterator[None]:

@@ -2,10 +2,8 @@
 
 import faulthandler
 import functools
-import gc
 import logging
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,8 +13,9 @@ from typing import TypeVar
 import tensorflow as tf
 from tensorflow.python.eager import context
 
+from tfdist.cluster.launch import timeout_s
+from tfdist.comm.health.activity import current_frames
 from tfdist.comm.tensors import host_variable
-from tfdist.errors import InvalidArgumentError
 from tfdist.xla.scopes import outside_xla
 
 _log = logging.getLogger(__name__)
@@ -60,11 +59,7 @@ class Watchdog:
 
     def _calls(self) -> set[FrameType]:
         """The calls into TensorFlow that are running. A step that has failed may leave its note, but not its call."""
-        collects = gc.isenabled()
-        gc.disable()  # a collection within the next call can deadlock Python 3.11
-        frames = sys._current_frames().items()
-        if collects:
-            gc.enable()
+        frames = current_frames().items()
         return {frame for thread, frame in frames if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"}
 
     def _progress(self) -> tuple[int, int]:
@@ -106,10 +101,7 @@ _shared = functools.cache(Watchdog)
 
 def start_watchdog() -> Watchdog:
     """The one watchdog of this process, with the time-out that the environment gives."""
-    text = os.environ.get(TIMEOUT) or str(_DEFAULT_TIMEOUT_S)
-    if not text.replace(".", "", 1).isdecimal():
-        raise InvalidArgumentError(f"{TIMEOUT} must be a number of seconds, or 0 for no limit.", **{TIMEOUT: text})
-    _shared().timeout_s = float(text)
+    _shared().timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_TIMEOUT_S)
     return _shared()
 
 

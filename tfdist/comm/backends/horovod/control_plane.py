@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.mesh import Mesh
 from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
@@ -53,6 +54,9 @@ class HorovodControlPlane(ControlPlane):
             return self._tcp.broadcast_array(array, root)
         with tf.device("CPU:0"):
             return self._hvd.broadcast(tf.constant(array), root, name=f"tfdist.broadcast.{array.dtype}.{array.shape}").numpy()
+
+    def open_mailbox(self) -> Mailbox | None:
+        return self._tcp.open_mailbox() if self._tcp is not None else None
 
     def late_ranks(self) -> list[int]:
         return self._tcp.late_ranks() if self._tcp is not None else []

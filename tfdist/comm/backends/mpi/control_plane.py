@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
+from tfdist.comm.backends.mpi.mailbox import MpiMailbox
 from tfdist.comm.backends.mpi.transport import wait_until
 from tfdist.comm.backends.p2p.transport import as_bytes
 
@@ -53,6 +54,9 @@ class MpiControlPlane(ControlPlane):
         sent = as_bytes(array)
         for start in range(0, len(sent), _MAX_BYTES):
             self._comm.Bcast(sent[start : start + _MAX_BYTES], root)
+
+    def open_mailbox(self) -> MpiMailbox:
+        return MpiMailbox(self._comm)
 
     def abort(self) -> None:
         self._comm.Abort(1)

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
+from tfdist.comm.backends.p2p.transport import as_bytes, DEFAULT_CHUNK_BYTES
+from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 from tfdist.comm.backends.tcp.transport import Request, TcpTransport
 from tfdist.plans.doubling import doubling
 
@@ -58,12 +60,20 @@ class TcpControlPlane(ControlPlane):
         return total
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
-        array = np.array(array, order="C")
-        if self.rank == root:
-            self._transport.wait_all([self._transport.send(array, rank) for rank in self._others])
-        else:
-            self._transport.wait_all([self._transport.receive(array, root)])
+        """Down a binary tree, in which a rank passes one chunk on while it receives the next."""
+        array, position, sends = np.array(array, order="C"), (self.rank - root) % self.size, []
+        parent = ((position - 1) // 2 + root) % self.size
+        children = [(child + root) % self.size for child in (2 * position + 1, 2 * position + 2) if child < self.size]
+        for start in range(0, array.nbytes, DEFAULT_CHUNK_BYTES):
+            chunk = as_bytes(array)[start : start + DEFAULT_CHUNK_BYTES]
+            if position:
+                self._transport.wait_all([self._transport.receive(chunk, parent)])
+            sends += [self._transport.send(chunk, child) for child in children]
+        self._transport.wait_all(sends)
         return array
+
+    def open_mailbox(self) -> TcpMailbox:
+        return TcpMailbox(self._transport._mesh)
 
     def late_ranks(self) -> list[int]:
         return [rank for rank, request in self._awaited.items() if request.left]

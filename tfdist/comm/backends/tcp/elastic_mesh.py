@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 import zlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_message, send_message
 from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL, JoinRequests
@@ -17,11 +17,9 @@ from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError, has_ende
 
 _log = logging.getLogger(__name__)
 
-_ENTER_S = 10.0
-_GONE_AFTER_S = 5.0
+_ENTER_S, _GONE_AFTER_S, _FAIL_ALIKE_S = 10.0, 5.0, 2.0
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
-_POLL_MS = 1000
-_PAUSE_S = 0.1
+_POLL_MS, _PAUSE_S = 1000, 0.1
 _WAKEUP_BYTES = 64  # more than there are threads
 
 
@@ -65,10 +63,11 @@ class ElasticMesh(Mesh):
         is_joining: bool = False,
         silence_s: float = 15.0,
     ) -> None:
-        self.epoch, self.is_broken, self._is_evicted = 0, False, False
-        self.is_joining, self._silence_s = is_joining, silence_s
+        self.epoch, self.is_broken, self._is_evicted, self.is_joining, self._silence_s = 0, False, False, is_joining, silence_s
         self._members, self._ended = set(range(len(addresses))), set[int]()
         self._reports: dict[int, Message] = {}  # the "here" of other ranks
+        self.failures: dict[int, tuple[float, list[int]]] = {}  # when and where `fit` has raised on other ranks
+        self.failed_ranks: Callable[[float], list[int]] = lambda age_s: []  # those of them to evict
         self._contact: socket.socket | None = None
         self._read_lock = threading.Lock()
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -101,7 +100,8 @@ class ElasticMesh(Mesh):
 
     def check_peers(self, awaited: Collection[int] = ()) -> None:
         """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it is `awaited`."""
-        if self.is_evicted(unless_broken=True) or self.is_broken or self._ended.intersection(awaited):
+        has_failures = any(rank in self._watched for rank in self.failed_ranks(_FAIL_ALIKE_S))
+        if self.is_evicted(unless_broken=True) or self.is_broken or has_failures or self._ended.intersection(awaited):
             self.mark_broken()
             raise ConnectionError("A rank has exited, or has lost another one.")
 
@@ -117,8 +117,11 @@ class ElasticMesh(Mesh):
 
     def leave_group(self) -> None:
         """Announces a clean exit: the others may finish the collectives that this rank has finished, but no later one."""
+        self.announce({"leave": True})
+
+    def announce(self, message: Message) -> None:
         with self._read_lock:
-            self._send(self._watched, {"leave": True})
+            self._send(self._watched, message)
 
     def mark_broken(self) -> None:
         if not self.is_broken:
@@ -150,6 +153,8 @@ class ElasticMesh(Mesh):
         """
         if not admits:
             self._send(self._watched, {"stop": True})
+        self._evict(failed := self.failed_ranks(0))
+        self._ended |= set(failed)
         membership = None
         while membership is None:
             if self._is_evicted:
@@ -282,6 +287,8 @@ class ElasticMesh(Mesh):
         self._is_evicted |= "out" in message
         if "here" in message:
             self._reports[rank] = message["here"]
+        if "failed" in message:
+            self.failures[rank] = time.monotonic(), message["failed"]
         if "leave" in message:
             self._forget(rank, is_ended=True)
         return message

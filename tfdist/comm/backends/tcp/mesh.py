@@ -164,7 +164,7 @@ class Mesh:
 
 
 def _raise_file_limit() -> None:
-    """Raises the limit on open files: each strategy has three connections to each rank."""
+    """Raises the limit on open files: each strategy has four connections to each rank."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _MAX_FILES if hard == resource.RLIM_INFINITY else min(_MAX_FILES, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:

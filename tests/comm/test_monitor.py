@@ -1,0 +1,136 @@
+"""Stalled and failed ranks, as threads of this process that are connected by TCP."""
+
+import contextlib
+import threading
+import time
+
+import pytest
+
+from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
+from tests.errors import refused
+from tfdist.cluster.launch import STALL_TIMEOUT
+from tfdist.comm.backends.local import LocalControlPlane
+from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.health import monitor
+from tfdist.errors import InvalidArgumentError, RankMismatchError
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Runs a function of (coordinator, rank) on three ranks; `run.aborted` stands for the end of the job."""
+
+    def run(function):
+        def work(mesh):
+            coordinator = Coordinator(TcpControlPlane(TcpTransport(mesh)))
+            coordinator.barrier("start")
+            try:
+                return function(coordinator, mesh.rank)
+            finally:
+                coordinator.monitor.stop()
+
+        return run_ranks(addresses(3), work)
+
+    run.aborted = threading.Event()
+    monkeypatch.setattr(Coordinator, "_watch_exit", lambda self: None)
+    monkeypatch.setattr(TcpControlPlane, "abort", lambda self: run.aborted.set())
+    for name, value in {"_POLL_S": 0.01, "_FLUSH_S": 0, "_ANSWER_S": 0.5, "_DEFAULT_TIMEOUT_S": 0.3}.items():
+        monkeypatch.setattr(monitor, name, value)
+    return run
+
+
+def fit(coordinator):
+    return coordinator.monitor.watching("fit", lambda error: False)
+
+
+@pytest.mark.parametrize(("is_stopped", "what"), [(False, "is in work"), (True, "does not answer")])
+def test_a_stalled_rank_is_named(run, caplog, is_stopped, what):
+    def work(coordinator, rank):
+        with fit(coordinator):
+            coordinator.barrier("step")
+            if rank == 2:
+                if is_stopped:
+                    coordinator.monitor.stop()
+                run.aborted.wait(10)
+            coordinator.barrier("step")
+
+    run(work)
+    assert run.aborted.is_set()
+    assert f"has waited 0.3 s for rank 2 ({what}" in caplog.text
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_by_default_a_rank_may_work_alone_before_fit(run, monkeypatch, is_explicit):
+    def work(coordinator, rank):
+        run.aborted.wait(0 if rank else 10 if is_explicit else 0.8)
+        with fit(coordinator):
+            coordinator.barrier("step")
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0.3" * is_explicit)
+    run(work)
+    assert run.aborted.is_set() == is_explicit
+
+
+def test_ranks_that_exit_wait_for_the_chief_and_serve_it(run, monkeypatch):
+    def work(coordinator, rank):
+        coordinator.serve = (served := []).append
+        if rank == 0:
+            time.sleep(0.8)
+            coordinator.request("weights")
+        coordinator.leave()
+        return served
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0.3")
+    assert run(work) == [[["weights", "", ""]]] * 3
+    assert not run.aborted.is_set()
+
+
+@pytest.mark.parametrize("has_local_steps", [False, True])
+def test_a_caught_error_reaches_the_others_and_all_can_fit_again(run, monkeypatch, has_local_steps):
+    def work(coordinator, rank):
+        expected = pytest.raises(KeyError) if rank == 1 else pytest.raises(RankMismatchError, match=r"left \(.*KeyError")
+        with expected, fit(coordinator):
+            coordinator.barrier("step")
+            if rank == 1:
+                raise KeyError
+            for _ in range(500):
+                coordinator.monitor.begin_step()
+                time.sleep(0.01) if has_local_steps else coordinator.barrier("step")
+        have_raised.wait(5)
+        with fit(coordinator):
+            return coordinator.barrier("step", 1)
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    have_raised = threading.Barrier(3)
+    assert run(work) == [3] * 3
+
+
+def test_ranks_that_raise_alike_at_different_times_fit_again(run):
+    def work(coordinator, rank):
+        with contextlib.suppress(KeyError), fit(coordinator):
+            time.sleep(0.1 * rank)
+            raise KeyError
+        time.sleep(0.1)
+        with fit(coordinator):
+            return coordinator.barrier("step", 1)
+
+    assert run(work) == [3] * 3
+
+
+def test_ranks_of_different_speed_agree_on_a_local_step(run, monkeypatch):
+    def work(coordinator, rank):
+        for step in range(1000):
+            time.sleep(0.004 * (rank + 1))
+            if coordinator.monitor.end_local_step(wants_barrier=rank == 2 and step >= 3):
+                return coordinator.gather("stop", step) == [step] * 3
+        return False
+
+    assert run(work) == [True] * 3
+
+
+@pytest.mark.parametrize("text", ["-1", "nan", "10m"])
+def test_a_timeout_is_a_number_of_seconds(monkeypatch, text):
+    monkeypatch.setenv(STALL_TIMEOUT, text)
+    with refused(InvalidArgumentError, **{STALL_TIMEOUT: text}):
+        Coordinator(LocalControlPlane())

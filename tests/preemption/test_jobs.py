@@ -1,0 +1,135 @@
+"""Exit codes and messages of whole jobs in which a rank is preempted, stalls or fails."""
+
+import importlib.metadata
+import re
+
+import pytest
+
+from tests.preemption.jobs import run_job
+
+ELASTIC = ["tensorflow -np 2 --min-np 1", "mpirun -np 2 --min-np 1"]
+SIGNALLED = """
+fit(model := create(), CheckpointAndResume("saved"), at(2, {ranks}, lambda: signal.raise_signal(signal.SIGTERM)))
+print("finished with", strategy.size, int(model.optimizer.iterations))
+"""
+IN_STEP = """
+is_due = []
+def hook(values):
+    if is_due:
+        time.sleep(0.5)  # until the barrier is over
+        {action}
+    return values
+@tf.custom_gradient
+def hooked(values):
+    return values, lambda slope: tf.ensure_shape(tf.numpy_function(hook, [slope], tf.float32), slope.shape)
+model = create(keras.layers.Dense(4096, kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel))))
+try:
+    fit(model, at(3, [1], lambda: is_due.append(True)))
+except Exception:
+    time.sleep(600)
+"""
+STALLS = {
+    "stopped": ("fit(create(), at(3, [1], lambda: os.kill(os.getpid(), signal.SIGSTOP)))", "does not answer"),
+    "step": (IN_STEP.format(action="time.sleep(600)"), "is in hook"),
+    "input": (
+        """
+def batches():
+    yield from [(x, x[:, :1])] * 6
+    time.sleep(600 * rank)
+    yield x, x[:, :1]
+create().fit(batches(), shuffle=False, verbose=0)
+""",
+        "is in batches",
+    ),
+}
+
+
+@pytest.fixture(autouse=True)
+def _elastic_needs_keras_3(options):
+    if "--min-np" in options and importlib.metadata.version("keras") < "3":
+        pytest.skip("elastic training needs Keras 3")
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    ("options", "ranks"),
+    [("horovodrun -np 2", [1]), ("tensorflow -np 2 --min-np 2", [0]), *((each, [0, 1]) for each in ELASTIC)],
+)
+def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
+    code, output = run_job(tmp_path, options, SIGNALLED.format(ranks=ranks))
+    assert code == 75, output
+    assert "Preempted" in output, output
+    assert "Traceback" not in output, output
+    assert "Lost" not in output, output
+    assert list((tmp_path / "saved").iterdir())
+
+
+@pytest.mark.parametrize(
+    "options", ["tensorflow -np 3 --min-np 2", pytest.param("mpirun -np 3 --min-np 2", marks=pytest.mark.rest)]
+)
+def test_an_elastic_job_continues_without_a_preempted_rank(tmp_path, options):
+    code, output = run_job(tmp_path, options, SIGNALLED.format(ranks=[0]))
+    assert code == 0, output
+    assert "Rank 0 is preempted" in output, output
+    assert "finished with 2 8" in output, output
+
+
+@pytest.mark.parametrize("options", ELASTIC)
+def test_a_chief_that_is_killed_while_saving_is_no_success(tmp_path, options):
+    code, output = run_job(tmp_path, options, "fit(create())\nif not rank: time.sleep(1); os.kill(os.getpid(), signal.SIGKILL)")
+    assert code == 70, output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    ("options", "stall"),
+    [("mpirun", "stopped"), ("mpirun", "step"), ("horovodrun", "step"), ("horovodrun", "stopped"), ("tensorflow", "input")],
+)
+def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
+    script, what = STALLS[stall]
+    code, output = run_job(tmp_path, f"{options} -np 2 --stall-timeout 8 --grace-period 1", script)
+    assert code, output
+    assert re.search(rf"has waited 8 s for rank 1 \({what}[^)]*\); aborting", output), output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("options", ["mpirun -np 2"])
+def test_an_error_that_is_caught_within_a_step_ends_the_job(tmp_path, options):
+    code, output = run_job(tmp_path, options, IN_STEP.format(action="raise ValueError"))
+    assert code, output
+    assert "Rank 1 failed (InvalidArgumentError" in output, output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("options", ["mpirun -np 2", ELASTIC[0]])
+def test_an_error_that_is_caught_does_not_keep_the_others_waiting(tmp_path, options):
+    script = """
+model, released = create(), pathlib.Path("released")
+try:
+    fit(model, at(2, [0, 1], lambda: time.sleep(3 * rank) or 1 / 0))
+except ZeroDivisionError:
+    fit(model)
+print("alike", strategy.size)
+times = []
+try:
+    fit(model, at(2, [0, 1], lambda: times.append(time.time()) or 1 / (1 - rank)))
+except ZeroDivisionError:
+    while not released.exists():
+        time.sleep(0.1)
+except tfdist.RankMismatchError as error:
+    print(error)
+print("in time", time.time() - times[0] < 5)
+released.touch()
+"""
+    code, output = run_job(tmp_path, options, script)
+    assert code == 0, output
+    assert "alike 2" in output, output
+    assert "in time True" in output, output
+    assert ("Lost rank 1" if "--min-np" in options else "rank 1 left (ZeroDivisionError") in output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(("options", "ranks"), [(ELASTIC[1], [1]), (ELASTIC[1], [0, 1])])
+def test_elastic_mpi_survives_an_exception_unless_all_ranks_raise(tmp_path, options, ranks):
+    code, output = run_job(tmp_path, options, f"fit(create(), at(2, {ranks}, lambda: 1 / 0))", timeout_s=40)
+    assert (code == 0 and "Lost rank 1" in output) if ranks == [1] else code, output

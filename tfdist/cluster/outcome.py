@@ -1,0 +1,35 @@
+"""How far each rank of an elastic job has come. Exit codes cannot tell: such a job survives ranks that fail."""
+
+import contextlib
+import os
+import pathlib
+from collections.abc import Collection
+from typing import Literal
+
+from tfdist.cluster.launch import FAILED_AFTER, SAVES, TOO_FEW
+
+Outcome = Literal["training", "interrupted", "trained", "saving", "saved"]
+"""After `fit`, the chief is "saving" until its script ends, and the others have "trained". "interrupted" is for the whole job."""
+
+
+def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> None:
+    """Leaves it for the wrapper of `tfdist run`, which reads it when this process has exited."""
+    if os.environ.get(SAVES):
+        with contextlib.suppress(OSError):  # a script in a container may not see that folder
+            file = pathlib.Path(os.environ[SAVES])
+            if only_after is None or file.read_text() == only_after:
+                file.write_text(outcome)
+
+
+def exit_code(outcomes: Collection[str]) -> int:
+    """The job's code, by the outcomes that were reported; a chief that is lost with its host reports none.
+
+    Example:
+        >>> exit_code({"training", "trained", "saved"}), exit_code({"trained"}), exit_code({"interrupted"})
+        (0, 70, 75)
+    """
+    if "interrupted" in outcomes and "saved" not in outcomes:
+        return TOO_FEW
+    if "saving" in outcomes or ("trained" in outcomes and "saved" not in outcomes):
+        return FAILED_AFTER
+    return 0

@@ -1,0 +1,16 @@
+"""The interface of out-of-band messages, which arrive while collectives hang."""
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from tfdist.comm.backends.tcp.control_messages import Message
+
+
+class Mailbox(Protocol):
+    """Small JSON messages between any two ranks. No method waits, or raises for a lost rank; one thread uses it."""
+
+    def send(self, rank: int, message: Message) -> None:
+        """Sends a message to another rank."""
+
+    def receive(self) -> Iterator[tuple[int, Message]]:
+        """The messages that have arrived, with their senders."""

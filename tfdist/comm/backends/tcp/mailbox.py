@@ -1,0 +1,28 @@
+"""Out-of-band messages over TCP."""
+
+import contextlib
+from collections.abc import Iterator
+
+from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_part, send_message
+from tfdist.comm.backends.tcp.mesh import Mesh
+
+
+class TcpMailbox:
+    """A `Mailbox` on a channel of its own."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._connections = mesh.open(range(mesh.size))
+        self._buffers = {rank: bytearray() for rank in self._connections}
+
+    def send(self, rank: int, message: Message) -> None:
+        with contextlib.suppress(OSError, KeyError):
+            send_message(self._connections[rank], message)
+
+    def receive(self) -> Iterator[tuple[int, Message]]:
+        while ranks := readable({rank: each for rank, each in self._connections.items() if each.fileno() >= 0}, 0):
+            for rank in ranks:
+                try:
+                    if message := receive_part(self._connections[rank], self._buffers[rank]):
+                        yield rank, message
+                except OSError:
+                    del self._connections[rank]

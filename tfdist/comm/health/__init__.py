@@ -1,0 +1,1 @@
+"""Detects ranks that stall, fail or disagree."""

@@ -1,0 +1,48 @@
+"""Whether all ranks have the same purpose, and the error if not."""
+
+import functools
+import zlib
+from collections.abc import Sequence
+
+import numpy as np
+
+from tfdist.errors import RankMismatchError
+
+
+def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
+    """The error for the purposes of all ranks; for those that have `left`, the text is the reason."""
+    gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
+    present = [f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]]
+    if any(left[rank] and not text.endswith("ended") for rank, text in enumerate(texts)):
+        return RankMismatchError("A rank has failed, and the others cannot continue without it.", ranks="; ".join(gone + present))
+    return RankMismatchError(
+        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the same data and epochs, and give "
+        "callbacks that stop training, such as EarlyStopping, to all ranks.",
+        ranks="; ".join(gone + present),
+    )
+
+
+@functools.lru_cache(maxsize=64)
+def terms(text: str) -> tuple[int, int, int, int]:
+    """Four integers whose sums over ranks show whether all have the same text.
+
+    ```
+    a, b = the two halves of a checksum of the text          terms: a, a^2, b, b^2
+    all P ranks have the same a   <=>   P * sum of a^2 = (sum of a)^2
+    ```
+
+    So the check takes the log P rounds of an all-reduce, and no rank reads the texts of all others.
+    """
+    first, second = divmod(zlib.crc32(text.encode()), 2**16)
+    return first, first**2, second, second**2
+
+
+def are_equal(sums: Sequence[int], count: int) -> bool:
+    """Whether `count` ranks had the same text, given the sums of their terms.
+
+    Example:
+        >>> [are_equal([sum(each) for each in zip(terms("fit"), terms(other))], 2) for other in ("fit", "evaluate")]
+        [True, False]
+    """
+    first, first_squared, second, second_squared = map(int, sums)
+    return count * first_squared == first**2 and count * second_squared == second**2

@@ -1,0 +1,261 @@
+"""The thread by which ranks reach each other between barriers, and while collectives hang."""
+
+import collections
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from tfdist.cluster.launch import STALL_TIMEOUT, timeout_s
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.mailbox import Mailbox
+from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.health.activity import Activity, find_activity, stalled_ranks, Status
+from tfdist.errors import RankMismatchError
+
+_log = logging.getLogger(__name__)
+
+_DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
+_WARN_AFTER_S = 60.0
+_ANSWER_S = 3.0
+_FLUSH_S = 0.5  # for the last message and log line to get out
+_POLL_S = 0.2
+_MAX_NAMED = 8
+
+
+class Wait(NamedTuple):
+    """A barrier that this rank is in."""
+
+    purpose: str
+    leaves: bool = False
+    is_request: bool = False
+
+
+class _Failure(NamedTuple):
+    """An exception that has ended a rank's `fit`."""
+
+    fit: list[int]
+    barriers: int
+    steps: int
+    reason: str
+    in_step: bool
+    idle_s: float
+
+
+class Monitor:
+    """Ends a job that stalls, and tells ranks that `fit` has raised on another. It sends nothing while training proceeds.
+
+    ```
+    no progress    a waiting rank asks all for their status, and names those that are silent or busy
+    fit raises     that rank tells all how far it came. Ranks that raise alike never get further; one that does, and waits
+                     in a barrier      has the failed rank `release` it, and raises; the job stays usable
+                     within a step     aborts the job, since half a collective cannot be undone
+    ```
+
+    Attributes:
+        mailbox: None until the first barrier, and in elastic jobs.
+        num_barriers: How many this rank has entered.
+    """
+
+    def __init__(self, control: ControlPlane, release: Callable[[int, str], None], *, is_elastic: bool) -> None:
+        self._control, self._release, self._is_elastic = control, release, is_elastic
+        self.timeout_s = timeout_s(os.environ, STALL_TIMEOUT, _DEFAULT_TIMEOUT_S) or math.inf
+        self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
+        self.mailbox: Mailbox | None = None
+        self.waiting: Wait | None = None
+        self.num_barriers = self._steps = self._finished_steps = 0  # steps since the last barrier, and in this `fit`
+        self._idle_s = self._asked_s = self._stuck_s = 0.0
+        self._method, self._have_all_entered, self._training_thread = "", False, threading.get_ident()
+        self._fit, self._reason = [0, 0], ""  # a `fit` is known by the barriers before it, and the attempts since the last one
+        self._failures: dict[int, _Failure] = {}
+        self._statuses: dict[int, Status] = {}
+        self._stop_steps: dict[int, int] = {}
+        self._outgoing: collections.deque[Message] = collections.deque()
+        self._lock, self._stopped = threading.Lock(), threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True, name="tfdist-monitor")
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Ends the thread, which must not call MPI while the interpreter shuts down."""
+        self._stopped.set()
+        self._thread.join(_ANSWER_S)
+
+    @contextlib.contextmanager
+    def watching(self, method: str, is_in_step: Callable[[BaseException], bool]) -> Iterator[None]:
+        """The context of a Keras method; `is_in_step` says whether an error may have left a step's collectives unfinished."""
+        if self._method:
+            yield
+            return
+        if method == "fit":
+            self._fit = [self.num_barriers, self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0]
+            self._steps, self._finished_steps, self._stop_steps = 0, 0, {}
+        self._note_progress()
+        self._method, self._have_all_entered, self._training_thread = method, False, threading.get_ident()
+        try:
+            yield
+        except BaseException as error:
+            if method == "fit" and self.mailbox is not None:
+                self._reason = describe_error(error)
+                failure = _Failure(self._fit, self.num_barriers, self._steps, self._reason, is_in_step(error), self._idle_s)
+                self._outgoing.append({"failed": failure})
+            raise
+        finally:
+            self._method = ""
+
+    def enter_barrier(self, wait: Wait) -> None:
+        self.resume_barrier(wait)
+        if not wait.is_request:
+            self._steps = 0
+            self.num_barriers += 1
+
+    def resume_barrier(self, wait: Wait) -> None:
+        self._note_progress()
+        self.waiting = wait
+
+    def exit_barrier(self) -> None:
+        self._note_progress()
+        self.waiting, self._have_all_entered = None, True
+
+    def begin_step(self) -> None:
+        """Raises if local steps have taken this rank past the point where another has failed."""
+        self._note_progress()
+        for rank, failure in self._current_failures():
+            if self._is_past(failure):
+                message = "A rank has failed, and the others cannot continue without it."
+                raise RankMismatchError(message, ranks=f"rank {rank} left ({failure.reason})")
+        self._steps += 1
+
+    def end_local_step(self, *, wants_barrier: bool) -> bool:
+        """Whether all ranks hold a barrier after this step. When one wants to, each names its next step, and the latest counts."""
+        if wants_barrier and self.mailbox is not None:
+            self._propose_stop()
+        with self._lock:
+            self._finished_steps += 1
+        if self._control.rank not in self._stop_steps:
+            return False
+        while len(self._stop_steps) < self._control.size:
+            time.sleep(_POLL_S / 10)
+        return self._finished_steps == max(self._stop_steps.values())
+
+    def _propose_stop(self) -> None:
+        with self._lock:
+            if self._control.rank not in self._stop_steps:
+                self._stop_steps[self._control.rank] = self._finished_steps + 1
+                self._outgoing.append({"stop": self._finished_steps + 1, "fit": self._fit})
+
+    def _note_progress(self) -> None:
+        self._idle_s = self._asked_s = self._stuck_s = 0.0
+
+    def _current_failures(self) -> list[tuple[int, _Failure]]:
+        return [(rank, each) for rank, each in self._failures.items() if each.fit == self._fit and self._method == "fit"]
+
+    def _is_past(self, failure: _Failure) -> bool:
+        return (self.num_barriers, self._steps) > (failure.barriers, failure.steps)
+
+    def _status(self) -> Status:
+        return Status(*find_activity(self._training_thread), self.num_barriers, self._idle_s)
+
+    def _run(self) -> None:
+        while self._poll():
+            self._check_failures()
+            self._check_stall()
+
+    def _poll(self) -> bool:
+        """Sleeps, then receives and sends; False once stopped."""
+        if self._stopped.wait(_POLL_S):
+            return False
+        self._idle_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
+        for rank, message in self.mailbox.receive() if self.mailbox else ():
+            self._handle(rank, message)
+        while self._outgoing:
+            self._send(self._outgoing.popleft())
+        return True
+
+    def _send(self, message: Message, *ranks: int) -> None:
+        """Sends to some ranks, by default to all others."""
+        for rank in ranks or range(self._control.size):
+            if self.mailbox is not None and rank != self._control.rank:
+                self.mailbox.send(rank, message)
+
+    def _handle(self, rank: int, message: Message) -> None:
+        match message:
+            case {"ask": _}:
+                self._send({"status": self._status()}, rank)
+            case {"status": status}:
+                self._statuses[rank] = Status(*status)
+            case {"failed": failure}:
+                self._failures = {**self._failures, rank: _Failure(*failure)}  # the training thread may be iterating
+            case {"release": number, "fit": self._fit}:
+                self._release(number, self._reason)
+            case {"stop": step, "fit": self._fit}:
+                self._propose_stop()
+                self._stop_steps[rank] = step
+            case {"abort": reason}:
+                self._abort(reason, tells_others=False)
+
+    def _check_failures(self) -> None:
+        number, wait = self.num_barriers, self.waiting  # read first, or they might be of the next `fit`
+        failures = self._current_failures()
+        if wait is not None:
+            for rank, failure in failures:
+                if number > failure.barriers and not wait.is_request:
+                    self._send({"release": number, "fit": failure.fit}, rank)
+        elif needed := [(rank, each) for rank, each in failures if each.in_step or self._is_past(each)]:
+            (rank, failure), activity = needed[0], self._status().activity
+            is_stuck = activity == Activity.WAITING or (activity == Activity.GRAPH and failure.in_step)
+            self._stuck_s = self._stuck_s + _POLL_S if is_stuck else 0.0
+            # A graph may only be slower, and about to fail alike: it gets twice the time that the failed one took.
+            if self._stuck_s > max(_ANSWER_S, failure.idle_s if activity == Activity.GRAPH else 0):
+                self._abort(f"Rank {rank} failed ({failure.reason}) while the others wait in a step; aborting the job.")
+
+    def _check_stall(self) -> None:
+        wait, idle_s, rank = self.waiting, self._idle_s, self._control.rank
+        # Outside of Keras's methods, and until all have entered one, a rank may be working alone.
+        is_limited = not self._is_elastic and ((self._method and self._have_all_entered) or (self._is_explicit and wait))
+        is_overdue = is_limited and idle_s > max(self.timeout_s, self._asked_s + self.timeout_s / 10)
+        if not (is_overdue or (wait and self._asked_s <= _WARN_AFTER_S < idle_s)):
+            return
+        self._asked_s = idle_s
+        if wait is None and self._status().activity == Activity.PYTHON:
+            return  # if any rank waits for this one, it will ask
+        stalled = self._find_stalled()
+        if self._idle_s < idle_s or self._stopped.is_set():
+            return
+        whom = ", ".join(f"rank {other} ({what})" for other, what in list(stalled.items())[:_MAX_NAMED]) or "other ranks"
+        is_alive = wait and wait.leaves and stalled.keys() <= self._statuses.keys()  # the chief may save for long
+        if is_overdue and not is_alive and all(each.idle_s > self.timeout_s for each in self._statuses.values()):
+            self._abort(
+                f"Rank {rank} has waited {self.timeout_s:g} s for {whom}; aborting the job. If it is only slow, raise "
+                f"{STALL_TIMEOUT} or `tfdist run --stall-timeout`; 0 is no limit."
+            )
+        elif wait and not is_overdue:
+            _log.warning("Rank %d has waited %g s for %s, about to: %s.", rank, _WARN_AFTER_S, whom, wait.purpose)
+
+    def _find_stalled(self) -> dict[int, str]:
+        self._statuses = {self._control.rank: self._status()}
+        if self.mailbox is None:
+            return dict.fromkeys(self._control.late_ranks(), "has not reached the barrier")
+        self._send({"ask": True})
+        for _ in range(round(_ANSWER_S / _POLL_S)):
+            if len(self._statuses) == self._control.size or not self._poll():
+                break
+        return stalled_ranks(self._statuses, self._control.size)
+
+    def _abort(self, reason: str, *, tells_others: bool = True) -> None:
+        _log.error("%s", reason)
+        if tells_others:  # without a launcher, nothing else would end a rank that hangs
+            self._send({"abort": reason})
+        self._stopped.set()
+        time.sleep(_FLUSH_S)
+        self._control.abort()
+
+
+def describe_error(error: BaseException) -> str:
+    """An error in one short line, for other ranks."""
+    return f"{type(error).__name__}: {error}".splitlines()[0][:400]

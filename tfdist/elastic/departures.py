@@ -1,0 +1,142 @@
+"""How ranks leave an elastic job, and how the job ends."""
+
+import atexit
+import itertools
+import logging
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+
+from tfdist.cluster.launch import FAILED_AFTER, PREEMPTED, TOO_FEW
+from tfdist.cluster.outcome import record_outcome
+from tfdist.comm.backends.membership import Membership
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.process_group import ProcessGroup
+
+_log = logging.getLogger(__name__)
+_SIGNAL_SKEW_S = 0.3  # a signal to the whole job reaches its ranks one after the other
+_FAIL_ALIKE_S, _POLL_S = 3.0, 0.05
+_strategy_numbers = itertools.count()  # the strategies of a process share its mesh
+
+
+class Departures:
+    """Removes ranks that are preempted, stall or fail, and ends the job with a true exit code.
+
+    `position` returns the number of the current `fit`, and of the committed operations. MPI cannot evict a living rank.
+    """
+
+    def __init__(
+        self,
+        members: Membership,
+        group: ProcessGroup,
+        coordinator: Coordinator,
+        position: Callable[[], tuple[int, int]],
+        min_ranks: Callable[[], int | None],
+        *,
+        can_evict: bool,
+    ) -> None:
+        self._members, self._mesh, self._group, self._coordinator = members, members.mesh, group, coordinator
+        self._position, self._min_ranks, self._can_evict = position, min_ranks, can_evict
+        self._has_trained = self._limits_stalls = self._has_raised = self._has_left = False
+        self._strategy_number = next(_strategy_numbers)
+        atexit.register(self._exit)
+        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child process is not this rank
+
+    def begin_fit(self) -> None:
+        self._has_trained = self._has_raised = False
+        self.record()
+
+    def limit_stalls(self) -> None:
+        """From the first step of a `fit` on, evicts ranks that stall or have raised; before it, one may be working alone."""
+        if self._can_evict:
+            self._mesh.failed_ranks = self._failed_ranks
+            if self._mesh.patience_s == math.inf:
+                self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
+
+    def end_fit(self, *, completed: bool) -> None:
+        self._has_trained, self._mesh.failed_ranks = completed, lambda age_s: []
+        if self._limits_stalls:
+            self._limits_stalls, self._mesh.patience_s = False, math.inf
+        if completed:
+            self.record()
+        else:
+            self._has_raised = True
+            self._mesh.announce({"failed": [self._strategy_number, *self._position()]})
+
+    def _failed_ranks(self, age_s: float) -> list[int]:
+        """The ranks on which this `fit` raised that long ago, without the operation that this rank is in."""
+        (fit, committed), before_s = self._position(), time.monotonic() - age_s
+        return [
+            rank
+            for rank, (time_s, (*their_fit, their_committed)) in self._mesh.failures.copy().items()
+            if their_fit == [self._strategy_number, fit] and their_committed <= committed and time_s <= before_s
+        ]
+
+    def record(self) -> None:
+        """Records the outcome so far, since a rank that is killed cannot."""
+        record_outcome("saving" if self._saves() else "trained" if self._has_trained else "training")
+
+    def _saves(self) -> bool:
+        return self._has_trained and self._group.rank == 0  # the script saves the model, which the other ranks cannot see
+
+    def remove_preempted(self) -> bool:
+        """See `Recovery.remove_preempted`; all ranks call it between two steps."""
+        time.sleep(_SIGNAL_SKEW_S)
+        leaves = self._coordinator.is_preempted
+        remaining = self._coordinator.barrier("count the preempted ranks", not leaves)
+        if remaining < (self._min_ranks() or 1):
+            return False
+        if leaves:
+            _log.warning("Rank %d is preempted, and leaves the job to the other %d.", self._group.rank, remaining)
+            self._mesh.leave_group()
+            self._has_left = True
+            raise SystemExit(PREEMPTED)
+        if remaining < self._group.size:
+            self._mesh.mark_broken()
+        self._coordinator.barrier("continue without the preempted ranks")  # reconfigures, so that no step is repeated
+        return True
+
+    def end_if_too_few(self, save: Callable[[], bool]) -> None:
+        """Ends the job below `--min-np`, with a checkpoint if possible; the code after a `fit` may run on fewer ranks."""
+        if self._has_trained or self._members.is_joining or self._group.size >= (self._min_ranks() or 1):
+            return
+        _log.error(
+            "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._group.size, self._min_ranks(),
+            "Restart the script to resume from here." if save() else "Within a `fit`, CheckpointAndResume would save it.",
+        )  # fmt: skip
+        record_outcome("interrupted")
+        raise SystemExit(TOO_FEW)
+
+    def _exit(self) -> None:
+        """Leaves the group at exit; or reports by the exit code a failure that the job cannot recover from."""
+        if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):  # within a `fit` it counts as lost
+            if self._saves():
+                record_outcome("saved", only_after="saving")
+            self._mesh.leave_group()
+        elif not self._can_evict and (self._has_left or (self._has_raised and self._do_others_continue())):
+            # Open MPI reports a rank as lost if it is killed or exits with 0; after any other code, the others hang.
+            _flush()
+            if not self._has_left:
+                signal.raise_signal(signal.SIGKILL)
+            os._exit(0)
+        elif self._coordinator.has_failed and (self._mesh.is_broken or self._saves()):
+            _flush()
+            os._exit(FAILED_AFTER if self._saves() else TOO_FEW)
+
+    def _do_others_continue(self) -> bool:
+        """Whether some rank stays in the `fit` that has raised here."""
+        fit = [self._strategy_number, self._position()[0]]
+        for _ in range(round(_FAIL_ALIKE_S / _POLL_S)):
+            self._mesh.is_evicted()  # reads their messages
+            if self._mesh._watched.keys() <= {rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit}:
+                return False
+            time.sleep(_POLL_S)
+        return True
+
+
+def _flush() -> None:
+    sys.stdout.flush()
+    sys.stderr.flush()

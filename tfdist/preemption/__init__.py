@@ -1,0 +1,1 @@
+"""Stops training in order on SIGTERM or SIGUSR1."""

@@ -1,0 +1,114 @@
+"""Decides where a preempted `fit` stops, and has it saved there."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import logging
+from collections.abc import Callable, Iterator
+
+from tfdist._compat.calls import Call
+from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist.cluster.launch import PREEMPTED
+from tfdist.cluster.outcome import record_outcome
+from tfdist.comm.coordinator import Coordinator
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.errors import IncompatibleFeaturesError
+from tfdist.preemption.signals import DeferredSignals
+from tfdist.step.features import pipeline_features
+from tfdist.step.runner import runner_of
+
+_log = logging.getLogger(__name__)
+_current: contextvars.ContextVar[PreemptionHandler | None] = contextvars.ContextVar("tfdist_preemption", default=None)
+
+
+class PreemptionHandler:
+    """Stops all ranks of one `fit` after the same step.
+
+    ```
+    a signal          sets a flag on its rank, once the main thread is back from TensorFlow
+    the next barrier  carries the flag to all ranks
+    that step's end   callbacks save in `on_preemption`, and `fit` raises SystemExit
+    ```
+
+    A job that has nothing to save and is not elastic keeps its signals as they are.
+    """
+
+    def __init__(self, call: Call, coordinator: Coordinator) -> None:
+        self._call, self._coordinator, self._runner = call, coordinator, runner_of(call.model.distribute_strategy)
+        self._signals = DeferredSignals(lambda: setattr(coordinator, "is_preempted", True))
+        self._savers: list[Callable[[], None]] = []
+        self._is_active = self._stops_within_epoch = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """The context of the `fit`."""
+        token = _current.set(self)
+        try:
+            yield
+            if self._signals.received or (self._is_due() and not self._coordinator.is_elastic):
+                _log.warning("Preempted as `fit` ended: exiting with code %d. Restart the script to run the rest of it.", PREEMPTED)
+                record_outcome("interrupted", only_after="saving")
+                raise self._exit()
+        finally:
+            _current.reset(token)
+            try:
+                self._signals.release()
+            finally:
+                if self._is_active:
+                    self._coordinator.is_preempted = self._coordinator.is_any_preempted = False
+
+    def begin_epoch(self) -> None:
+        """Takes over the signals. Before the first epoch nothing can be lost, and callbacks may install their own handlers."""
+        self._savers = [each.on_preemption for each in self._call.callbacks.callbacks if hasattr(each, "on_preemption")]
+        self._is_active = bool(self._savers) or self._coordinator.is_elastic
+        if self._is_active:
+            self._signals.install(over_handlers=bool(self._savers))
+            with contextlib.suppress(IncompatibleFeaturesError):
+                check_compatible(self._runner.features, pipeline_features(self._call.model), {Feature.MID_EPOCH_CHECKPOINTS: True})
+                self._stops_within_epoch = True
+
+    def end_steps(self) -> None:
+        """After all callbacks' `on_train_batch_end`."""
+        if not self._stops_within_epoch:
+            return
+        coordinator = self._coordinator
+        if self._runner.sync.has_local_steps and coordinator.monitor.end_local_step(wants_barrier=coordinator.is_preempted):
+            coordinator.barrier("stop for a preemption")  # the round's own may be minutes away
+        # After an epoch's last step, there is no step to resume at.
+        if self._is_due() and not self._call.epochs.execution()[1] and not batches_of_update(self._call.model.optimizer)[0]:
+            self._stop()
+
+    def end_epoch(self, callbacks: object) -> None:
+        """After all callbacks' `on_epoch_end`. A `fit` that stops early anyway runs to its end, or a restart would train on."""
+        if callbacks is self._call.callbacks and self._is_due() and not self._call.model.stop_training:
+            self._stop()
+
+    def _is_due(self) -> bool:
+        if not self._is_active or not (self._coordinator.is_preempted or self._coordinator.is_any_preempted):
+            return False
+        return self._coordinator.is_any_preempted or self._runner.group.global_world.size == 1
+
+    def _stop(self) -> None:
+        getattr(self._call.callbacks, "_flush_futures", lambda: None)()  # Keras 3 may run `on_train_batch_end` in other threads
+        if self._runner.recovery.remove_preempted():
+            return
+        for save in self._savers:
+            save()
+        if self._coordinator.is_elastic:
+            record_outcome("interrupted")
+        if self._runner.group.rank == 0:
+            advice = "Restart the script to resume." if self._savers else "CheckpointAndResume would have saved the training."
+            _log.warning("Preempted: exiting with code %d. %s", PREEMPTED, advice)
+        self._coordinator.barrier("exit after a preemption")  # launchers kill all ranks when the first exits
+        self._runner.recovery.leave()
+        raise self._exit()
+
+    def _exit(self) -> SystemExit:
+        self._signals.ignore_at_exit()
+        return SystemExit(PREEMPTED)
+
+
+def current_handler() -> PreemptionHandler | None:
+    """That of the innermost `fit`."""
+    return _current.get()
