@@ -80,11 +80,12 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
 
 
 def read_packages() -> dict[str, str]:
-    """The versions of the relevant packages, without the `-cpu` or `-gpu` of their names."""
+    """The versions of the relevant packages, without the `-cpu` or `-gpu` of their names unless both builds are installed."""
     versions: dict[str, str] = {}
     for name in _PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            versions.setdefault(re.sub("-[cg]pu$", "", name), importlib.metadata.version(name))
+            short = re.sub("-[cg]pu$", "", name)
+            versions[name if short in versions else short] = importlib.metadata.version(name)
     return versions
 
 

@@ -33,6 +33,10 @@ def _versions(facts: Facts) -> Iterator[Finding]:
         yield Finding("failure", "TensorFlow 2.15 was built for NumPy 1.", "pip install 'numpy<2'")
     if facts.has("tensorflow-addons") and not facts.has("tensorflow", "2.15."):
         yield Finding("failure", "tensorflow-addons fails on TensorFlow after 2.15.", "pip uninstall tensorflow-addons")
+    if facts.has("tensorflow-cpu"):
+        what = "tensorflow and tensorflow-cpu are both installed, and have overwritten each other's files."
+        again = f"pip install tensorflow=={facts.packages['tensorflow']}"
+        yield Finding("warning", what, f"pip uninstall -y tensorflow tensorflow-cpu && {again}")
     minor = ".".join(facts.packages.get("tensorflow", "").split(".")[:2])
     if minor and facts.has("tf_keras") and not facts.has("tf_keras", f"{minor}."):
         what = f"tf_keras {facts.packages['tf_keras']} was not built for TensorFlow {minor}."
