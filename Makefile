@@ -11,7 +11,7 @@ ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -33,6 +33,12 @@ test-next: .venv-next/tested ## Run tests on the newest TensorFlow and Keras, pr
 
 test-addons: .venv-addons/tested ## Run the tests that touch TensorFlow or Keras on the addons stack
 	.venv-addons/bin/$(PYTEST) -m "not pure$(if $(BRIEF), and not rest)"
+
+test-hub: .venv-hub/ready ## Test each feature on tiny KerasHub models
+	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub
+
+hub-pretrained: .venv-hub/ready ## Compare distilgpt2 on 2 ranks with one process; downloads 350 MB; CASES="lora or gpipe" selects
+	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
 
 horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
 	./tools/horovod.sh .venv
@@ -98,6 +104,10 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 	./tools/horovod.sh .venv-next
 	touch $@
 
+# KerasHub needs an older Keras, and `tensorflow` in place of `tensorflow-cpu`.
+.venv-hub/ready: setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-hub hub,test
+
 # PyTorch and JAX, which benchmarks compare with.
 .venv-peers/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-peers peers
@@ -129,4 +139,4 @@ soak: .venv/tested ## Kill training at 24 moments, on three layouts; about 9 min
 	.venv/bin/python tests/killing.py
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-peers .venv-cuda results docs/_build
+	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-cuda results docs/_build

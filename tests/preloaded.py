@@ -13,6 +13,7 @@ import faulthandler
 import functools
 import gc
 import importlib
+import importlib.util
 import json
 import os
 import pathlib
@@ -36,6 +37,7 @@ _MODULES = (
     "tfdist.callbacks",
     "tfdist.optimizers",
     "tfdist.pipeline.pipeline_model",
+    *(["keras_hub"] if importlib.util.find_spec("keras_hub") else []),
 )
 
 

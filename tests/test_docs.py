@@ -27,6 +27,8 @@ BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```pyth
 def test_block_runs(page, block, tmp_path, monkeypatch):
     if "PyDataset" in block and not hasattr(keras.utils, "PyDataset"):
         pytest.skip("Keras 2 calls it Sequence")
+    if page == "keras_hub.md":
+        pytest.skip("tests/hub/test_scripts.py runs it, without the download")
     monkeypatch.chdir(tmp_path)
     keras.utils.set_random_seed(0)
     names = {"__name__": page}

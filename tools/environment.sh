@@ -40,7 +40,7 @@ pip=("$folder/bin/python" -m pip --disable-pip-version-check)
 # For the tests of TF_USE_LEGACY_KERAS=1. tf_keras has TensorFlow's minor version, and is no extra because it requires the package
 # `tensorflow`, which would overwrite `tensorflow-cpu`. A new TensorFlow may have none yet; on a supported one, the tests then fail.
 minor=$("${pip[@]}" list --format=freeze | sed -nE 's/^tensorflow([-_]cpu)?==([0-9]+\.[0-9]+).*/\2/p' | head -n 1)
-if [ -n "$minor" ] && [[ $extras != *addons* ]]; then
+if [ -n "$minor" ] && [[ $extras != *addons* && $extras != *hub* ]]; then
     "${pip[@]}" install --quiet --no-deps "tf_keras==$minor.*" || echo "No tf_keras for TensorFlow $minor was installed." >&2
 fi
 touch "$folder/ready"

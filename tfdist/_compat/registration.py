@@ -9,7 +9,7 @@ import importlib.abc
 import importlib.machinery
 import sys
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 SERIALIZABLE = {
     **dict.fromkeys(("Blend", "DGC", "GlobalClip", "GradientAccumulation", "KFAC", "LARS", "RMSpropToSGD"), "tfdist.optimizers"),
@@ -17,14 +17,22 @@ SERIALIZABLE = {
     "PipelineModel": "tfdist.pipeline",
 }
 _REGISTRIES = ("keras.src.saving.object_registration", "tf_keras.src.saving.object_registration")
+_actions: dict[str, Callable[[types.ModuleType], None]] = {}  # process-wide, as imports are
 
 
 def register_lazily() -> None:
     """Puts the placeholders into the registry of each Keras, now or when it is imported."""
     for name in _REGISTRIES:
-        if name in sys.modules:
-            _add_placeholders(sys.modules[name])
-    sys.meta_path.insert(0, _RegistryFinder())
+        after_import(name, _add_placeholders)
+
+
+def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
+    """Calls `action` with a module, now or when it is imported. It replaces an earlier action for that module."""
+    if not _actions:
+        sys.meta_path.insert(0, _Finder())
+    _actions[name] = action
+    if sys.modules.get(name) is not None:
+        action(sys.modules[name])
 
 
 class _Placeholder:
@@ -40,26 +48,26 @@ def _add_placeholders(registry: types.ModuleType) -> None:
         registry.get_custom_objects().setdefault(f"tfdist>{name}", type(name, (_Placeholder,), {}))
 
 
-class _RegistryFinder(importlib.abc.MetaPathFinder):
-    """Python has no hook for "after this import", so the registry's module gets a loader that adds that step."""
+class _Finder(importlib.abc.MetaPathFinder):
+    """Python has no hook for "after this import", so the module gets a loader that adds that step."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        if fullname not in _REGISTRIES:
+        if fullname not in _actions:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
         spec = next(filter(None, (each.find_spec(fullname, path, target) for each in later if hasattr(each, "find_spec"))), None)
         if spec is not None and spec.loader is not None:
-            spec.loader = _RegistryLoader(spec, spec.loader)
+            spec.loader = _Loader(spec, spec.loader)
         return spec
 
 
-class _RegistryLoader(importlib.abc.Loader):
+class _Loader(importlib.abc.Loader):
     def __init__(self, spec: importlib.machinery.ModuleSpec, loader: importlib.abc.Loader) -> None:
         self._spec, self._loader = spec, loader
 
     def exec_module(self, module: types.ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader  # tracebacks and `inspect` ask the loader for the source
         self._loader.exec_module(module)
-        _add_placeholders(module)
+        _actions[self._spec.name](module)

@@ -1,0 +1,27 @@
+import pytest
+
+from tests.hub.launch import run_case
+
+
+@pytest.mark.parametrize(
+    "case", ["plain", "shard_optimizer", "shard_weights", "gpipe", "resumed", "xla", "bfloat16", "lora-accumulation"]
+)
+def test_causal_lm(case):
+    run_case("features.causal_lm", case)
+
+
+@pytest.mark.parametrize("case", ["plain", "shard_weights"])
+def test_classifier(case):
+    run_case("features.classifier", case)
+
+
+def test_the_example_trains_as_without_its_added_line():
+    run_case("scripts.example")
+
+
+def test_the_guide():
+    run_case("scripts.guide", ranks=1)
+
+
+def test_files_are_replaced_whole():
+    run_case("saving.save_over_files", ranks=1)
