@@ -27,7 +27,7 @@ class _Snapshot:
     """A copy of a model and its optimizers, without the learning rate, which follows the position in training."""
 
     def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
-        self.epoch, self.batch = epoch, batch
+        self._model, self.epoch, self.batch = model, epoch, batch
         product = RateProduct.of_models.get(model)
         self.rate = None if product is None else product.get_state()
         self._strategy, self._runner = model.distribute_strategy, runner_of(model.distribute_strategy)
@@ -39,6 +39,7 @@ class _Snapshot:
     def restore(self) -> None:
         for optimizer in self._unbuilt:  # its state was created by its first step, after the snapshot
             reset_moments(optimizer, self._strategy, None, ())
+        self._runner.weights.reshard(training_variables(self._model))
         self._runner.state.restore(self._values)
         self._runner.compression_state.current().rescale(0.0)  # the residuals are of the gradients that diverged
 

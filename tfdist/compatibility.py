@@ -21,6 +21,7 @@ class Feature(enum.Enum):
     COMPRESSION = "`compression`"
     CUSTOM_STEP = "a custom `train_step` or `compute_loss`"
     DGC = "`DGC`"
+    EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
     EMA = "`use_ema`"
     EPOCH_PIPELINE = "a pipeline over ranks or with an asynchronous schedule"
@@ -41,6 +42,7 @@ class Feature(enum.Enum):
     POWER_SGD = "`PowerSGD`"
     PROXIMAL = "`FederatedAveraging(proximal=)`"
     ROLLBACK = "`RollbackOnDivergence`"
+    SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
     STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `start_step`, `scope` and `fragments`"
@@ -72,6 +74,14 @@ CONFLICTS = (
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("SHARDING ACCUMULATION", "a rank receives only the gradients of the variables that it updates"),
     _conflict("SHARDING EMA KERAS_2", "Keras 2 updates the average of all variables in the optimizer's step"),
+    _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device, as by `tfdist run -np 8`"),
+    _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
+    _conflict("WEIGHT_SHARDING COMPRESSION", "shards travel uncompressed"),
+    _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
+    _conflict("WEIGHT_SHARDING PIPELINE", "both decide which rank holds a variable"),
+    _conflict("WEIGHT_SHARDING SYNC", "ranks gather weights from each other in every step"),
+    _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
+    _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
     _conflict("ELASTIC COMPRESSION", "the residual of a lost rank would be lost with it"),
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),

@@ -12,7 +12,7 @@ import pytest
 import tensorflow as tf
 
 from tests.audit.placement import Audit, LARGE
-from tests.audit.programs import PROGRAMS, run_and_audit
+from tests.audit.programs import Program, PROGRAMS, run_and_audit
 from tests.harness import Layout, on_ranks
 from tfdist.comm.reducers import device
 from tfdist.step import context
@@ -67,6 +67,15 @@ def test_one_device_a_process():
     assert_on_devices("dgc", None, on_two_hosts=False)
     assert_on_devices("embedding", None, on_two_hosts=False)
     assert_on_devices("local sgd", None)
+
+
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_sharded_weights_stay_on_the_device():
+    """Not one of `PROGRAMS`: its forward pass needs other ranks, so it must wait for the barrier."""
+    sharded = Program(lambda: {"shard_weights": True, "fusion_bytes": 2**16}, PROGRAMS["lars"].optimizer)
+    PROGRAMS.update({"weights": sharded, "table": sharded._replace(has_embedding=True, jit_compile=True)})
+    for name in ("weights", "table"):
+        assert not (faults := run_and_audit(name).faults), (name, faults)
 
 
 @on_ranks(Layout(1, 3))

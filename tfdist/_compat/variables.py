@@ -25,6 +25,12 @@ def copies(variable: tf.Variable) -> list[tf.Variable]:
     return list(variable.values) if hasattr(variable, "values") else [variable]
 
 
+def local_buffers(variable: tf.Variable) -> list[tf.Variable]:
+    """What to change elementwise: the copies, or this rank's shard of a sharded variable. All ranks must call it."""
+    placement = getattr(variable, "tfdist_placement", None)
+    return placement.buffers(variable) if placement is not None and placement.is_sharded else copies(variable)
+
+
 def total_of(variable: tf.Variable) -> tf.Variable | None:
     """The sum over all ranks of a metric variable; None for any other variable."""
     return getattr(variable, "tfdist_total", None)

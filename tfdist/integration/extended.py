@@ -178,6 +178,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     def _gather_to_implementation(self, value: tf.Tensor, destinations: object, axis: int, options: object) -> object:
         local = tf.concat(self._container_strategy().experimental_local_results(value), axis)
+        if self._world.has_peers and tf.executing_eagerly():
+            self.group.barrier(lambda: "gather a value")
         order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
         gathered = tf.transpose(self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order))
         return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)

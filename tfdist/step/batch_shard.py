@@ -52,13 +52,13 @@ class BatchShard(int):
         return tensor
 
 
-def zero_if_empty(gradient: Gradient, shard: BatchShard) -> Gradient:
+def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = True) -> Gradient:
     """Zeroes the gradient of a replica without samples, which is NaN where a layer took the mean of an empty shard."""
     if shard.has_samples is True or isinstance(gradient, tf.IndexedSlices) or not gradient.dtype.is_floating:
         return gradient
     if tf.executing_eagerly():
         return gradient if shard.has_samples else tf.zeros_like(gradient)
-    if is_compiled() or (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:  # XLA fuses the product
+    if not may_branch or is_compiled() or (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:  # XLA fuses the product
         return scale(gradient, shard.has_samples)
     # What `tf.cond` is lowered to, without two functions to trace for each gradient. Replicas without samples are rare.
     without, with_samples = tf.raw_ops.Switch(data=gradient, pred=shard.has_samples)

@@ -189,7 +189,7 @@ class Weights(Component):
         """The reduced gradient of a sharded variable; None if it must be all-reduced."""
         return None
 
-    def reshard(self, model: keras.Model) -> None:
+    def reshard(self, variables: Sequence[tf.Variable]) -> None:
         """Makes rank 0's values of sharded variables those of the job, and frees whole copies; all ranks must call it."""
 
 

@@ -1,6 +1,7 @@
 """The step context: how much of the global batch each replica has, for the code that runs inside a step."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
@@ -87,7 +88,7 @@ class StepContext:
         copies = value.values if isinstance(value, tf.distribute.DistributedValues) else (value,) * self._num_local
         return [copy if isinstance(copy, tf.IndexedSlices) else tf.convert_to_tensor(copy) for copy in copies]
 
-    def weighted(self, value: object, *, is_gradient: bool = True) -> Copies:
+    def weighted(self, value: object, *, is_gradient: bool = True, may_branch: bool = True) -> Copies:
         """The same, ready to be summed: zero for a replica without samples, and times its share where gradients are averaged."""
         copies, step = self.copies(value), self.step
         if step is None or step.is_accumulated:
@@ -95,7 +96,7 @@ class StepContext:
         if step.averages and is_gradient:
             return _on_own_devices(scale, copies, self.shares())
         if step.shards is not None:
-            return _on_own_devices(zero_if_empty, copies, step.shards)
+            return _on_own_devices(functools.partial(zero_if_empty, may_branch=may_branch), copies, step.shards)
         return copies
 
     def for_accumulation(self, gradients: list[Gradient]) -> list[Gradient]:

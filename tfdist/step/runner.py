@@ -15,7 +15,6 @@ from tfdist._compat.calls import current_call, is_running, mentions_replicas, pa
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.graph_state import graph_state
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -26,17 +25,19 @@ from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
+from tfdist.state.placement import placement_of
 from tfdist.state.store import StateStore
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
 from tfdist.step.batch_shard import BatchShard
-from tfdist.step.components import Component, Pairs, Recovery, SyncPolicy, Updater
+from tfdist.step.compiled import run_with_xla
+from tfdist.step.components import Component, Pairs, Recovery, SyncPolicy, Updater, Weights
 from tfdist.step.context import StepContext
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
-from tfdist.xla.compiler import Jit, run_compiled
+from tfdist.xla.compiler import Jit
 from tfdist.xla.scopes import outside_xla
 
 _Result = TypeVar("_Result")
@@ -58,7 +59,7 @@ class StepRunner:
 
     ```
     phase      method       supplied by
-    compute    `run`        the model's step, on each replica's shard of the batch
+    compute    `run`        `weights`    the model's step, on each replica's shard of the batch
     exchange   `exchange`   `sync`       called from the optimizer, so a custom step may enter it several times
     update     `update`     `updater`    the optimizer's own step, on what this rank owns
     publish    `run`        `updater`    new weights; then metrics and statistics
@@ -80,13 +81,13 @@ class StepRunner:
         self.initial_values, self.replica_count_reads = InitialValues(group), ReplicaCountReads()
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
-        self.recovery, self.sync, self.updater = Recovery(), SyncPolicy(), Updater()
+        self.recovery, self.sync, self.weights, self.updater = Recovery(), SyncPolicy(), Weights(), Updater()
         self.noise_scale_meter: NoiseScaleMeter | None = None
 
     @property
     def components(self) -> Sequence[Component]:
         """In the order in which they are told of a Keras method."""
-        return self.recovery, self.sync, self.updater
+        return self.recovery, self.sync, self.weights, self.updater
 
     @property
     def features(self) -> Features:
@@ -124,27 +125,16 @@ class StepRunner:
                 self.sync.before_synchronous_step()
             shards = self._shard(batch)
             step.are_nonempty = [is_nonempty(each) for each in self._of_replicas((shards, kwargs))]
-            results = self._compiled(step, run_phases, jit) if jit and not tf.executing_eagerly() else run_phases()
+            is_sharded = self.weights.begin_step()
+            traced = functools.partial(self.weights.partition, step, run_phases) if is_sharded else run_phases
+            compiles = jit and not tf.executing_eagerly()
+            results = run_with_xla(self.context, step, traced, jit, is_repeatable=not is_sharded) if compiles else traced()
             if group.is_isolated:
                 self.sync.record_written(list(step.written.values()))
             group.is_isolated = False
             self.initial_values.broadcast_new()
         finally:
             self.context.step, group.is_isolated = None, False
-        return results
-
-    def _compiled(self, step: Step, run_phases: Callable[[], _Result], jit: Jit) -> _Result:
-        """Has XLA compile compute and update; the exchange runs between them."""
-        notes = graph_state()
-
-        def traced() -> tuple[_Result, tf.Tensor | None]:
-            step.restart()
-            return run_phases(), notes.get("barrier")
-
-        devices = tf.distribute.get_strategy().extended.worker_devices
-        results, barrier = run_compiled(traced, devices, jit, self.context.log_fallback)
-        if barrier is not None:
-            notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
         return results
 
     def analyzes(self, model: keras.Model | None) -> bool:
@@ -174,7 +164,7 @@ class StepRunner:
             total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
             if world.has_peers:
                 is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
-                total = self.group.step_barrier(step.describe, total, is_last_read=is_last_read)
+                total = self.group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
             if self.group.is_isolated:
                 self.sync.record_samples(total if is_known else 1)
             step.samples, step.counts = (total, counts) if is_known else (None, None)
@@ -197,8 +187,20 @@ class StepRunner:
             for copy in gradient.values if isinstance(gradient, tf.distribute.DistributedValues) else (gradient,):
                 if isinstance(copy, tf.Tensor):
                     copy.set_shape(variable.shape)
-        if to_owners:
-            return self.updater.reduce(pairs, self._reduce)
+        sharded = {index: pair for index, pair in enumerate(pairs) if placement_of(pair[1]).is_sharded}
+        totals: dict[int, Gradient | None] = {}
+        for index, (gradient, variable) in sharded.items() if self.noise_scale_meter is None else ():
+            if (total := self.weights.reduce_scatter(gradient)) is not None and self.context.step is not None:
+                totals[index] = total
+                self.context.step.reduced.add(id(variable))
+        owned = {index: pair for index, pair in enumerate(pairs) if to_owners and index not in sharded}
+        if rest := {index: pair for index, pair in enumerate(pairs) if index not in totals and index not in owned}:
+            totals.update(zip(rest, self._exchange_whole(list(rest.values())), strict=True))
+        if owned:
+            totals.update(zip(owned, self.updater.reduce(list(owned.values()), self._reduce), strict=True))
+        return [totals[index] for index in range(len(pairs))]
+
+    def _exchange_whole(self, pairs: Pairs) -> list[Gradient]:
         step, variables = self.context.step, [variable for _, variable in pairs]
         if step is None:
             return self._reduce([gradient for gradient, _ in pairs])

@@ -29,6 +29,7 @@ class Step:
         reduced: The ids of all variables whose gradients were reduced.
         assigned_weights: Trainable variables to which replicas assigned values that depend on their samples, by id.
         reducer_state: The compression residuals of the last exchange.
+        before_barrier: Called each time the step runs, just before its barrier.
     """
 
     def __init__(self, fn: Callable[..., object], *, averages: bool) -> None:
@@ -40,6 +41,7 @@ class Step:
         self.is_accumulated = self.is_analyzed = self.has_static_sizes = self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
+        self.before_barrier: Callable[[], None] = lambda: None
         self.restart()
 
     def restart(self) -> None:
@@ -83,6 +85,7 @@ class Step:
         checksum = zlib.crc32(shapes.encode())
         self._description = f"{self._purpose}, which reduces {len(self._shapes)} tensors ({shapes[:80]}..., {checksum:08x})"
 
-    def describe(self) -> str:
-        """The purpose that each step's barrier compares between ranks."""
+    def enter_barrier(self) -> str:
+        """Returns the purpose that each step's barrier compares between ranks."""
+        self.before_barrier()
         return self._description

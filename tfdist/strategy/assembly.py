@@ -27,6 +27,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
+from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
@@ -54,11 +55,17 @@ class Options:
     elastic: bool | None
     shard_optimizer: bool | Literal["hosts"]
     loss_reduction: Literal["auto", "mean", "sum"]
+    shard_weights: bool | Literal["hosts"]
 
     def __post_init__(self) -> None:
         check_known("check_input", self.check_input, get_args(InputCheck))
         check_known("algorithm", self.algorithm, ALGORITHMS)
         check_known("loss_reduction", self.loss_reduction, ("auto", "mean", "sum"))
+        for name in ("shard_optimizer", "shard_weights"):
+            check_known(name, getattr(self, name), (True, False, "hosts"))
+        if self.shard_optimizer and self.shard_weights and self.shard_optimizer != self.shard_weights:
+            message = "`shard_weights` shards the optimizer state over the same ranks: leave out `shard_optimizer`."
+            raise InvalidArgumentError(message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights)
         check_known("elastic", self.elastic, (None, True, False))
         if self.sync is not None and not isinstance(self.sync, Sync):
             raise InvalidArgumentError("`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).", sync=self.sync)
@@ -74,6 +81,7 @@ class Options:
             Feature.COMPRESSION: self.compression != "none" and self.compression,
             Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
             Feature.SHARDING: self.shard_optimizer or None,
+            Feature.WEIGHT_SHARDING: self.shard_weights or None,
             Feature.ELASTIC: backend.is_elastic,
             Feature.KERAS_2: backend.is_elastic and not KERAS_3,  # asked only then: it makes tfdist choose a Keras package
             Feature.PIPELINE: self.pipelined or None,
@@ -113,8 +121,10 @@ def assemble(options: Options) -> Assembly:
     coordinator.compare("HierarchicalStrategy", {"strategy": settings})
 
     topology, sync = devices.topology, options.sync
-    groups = shard_groups(topology, options.shard_optimizer)
-    reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, groups)
+    groups = shard_groups(topology, options.shard_weights or options.shard_optimizer)
+    has_several_devices = topology.num_replicas > topology.size
+    check_compatible({Feature.WEIGHT_SHARDING: options.shard_weights or None, Feature.SEVERAL_DEVICES: has_several_devices})
+    reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, [] if options.shard_weights else groups)
     executor = create_executor(communicator, coordinator, devices, reduction)
     # Federated clients are simulated in one process too.
     if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
@@ -127,8 +137,14 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
-    if groups:
+    if groups and options.shard_weights:
+        runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
+    elif groups:
         runner.updater = OptimizerSharding(runner, groups)
+        if not has_several_devices:
+            runner.weights = TableSharding(runner, coordinator, groups, options.fusion_bytes)
+    elif options.shard_weights and control.rank == 0:
+        notice(_log, "There is only one process to shard over: shard_weights=%r does nothing.", options.shard_weights)
     if options.pipelined > 1:
         runner.updater = StageRanks(runner, backend, options.pipelined)
     if backend.is_elastic:
@@ -165,7 +181,10 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
 def _settings(options: Options, backend: Backend) -> dict[str, object]:
     sync = options.sync
     return {
-        **{name: getattr(options, name) for name in ("algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer")},
+        **{
+            name: getattr(options, name)
+            for name in ("algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer", "shard_weights")
+        },
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

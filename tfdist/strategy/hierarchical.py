@@ -67,6 +67,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         loss_reduction: What the loss of a custom `train_step` is to a replica's samples. "auto" finds that out from what the step
             computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
             adds them up; both turn that analysis off. Defaults to `"auto"`.
+        shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer state (ZeRO stage 3, FSDP);
+            "hosts" shards within each host. Needs one process for each device. Defaults to `False`.
 
     Raises:
         InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is given twice.
@@ -94,11 +96,12 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         elastic: bool | None = None,
         shard_optimizer: bool | Literal["hosts"] = False,
         loss_reduction: Literal["auto", "mean", "sum"] = "auto",
+        shard_weights: bool | Literal["hosts"] = False,
     ) -> None:
         check_backend()
         options = Options(
             devices, communicator, fusion_bytes, compression_of(compression), algorithm, int(pipelined),
-            check_input, sync, elastic, shard_optimizer, loss_reduction,
+            check_input, sync, elastic, shard_optimizer, loss_reduction, shard_weights,
         )  # fmt: skip
         runner, self._coordinator, found, self._settings, self._gradient_path = assemble(options)
         self._devices, self._pipelined = found.own, options.pipelined
@@ -209,6 +212,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
                     optimizer.build(model.trainable_variables)
         of_optimizers = [variable for optimizer in optimizers for variable in optimizer_variables(optimizer)]
         self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
+        self.extended.runner.weights.reshard(training_variables_of(model) + of_optimizers)
         finalize_layers(model)
 
     def run(self, fn: Callable[..., object], args: Batch = (), kwargs: Keywords = None, options: RunOptions = None) -> object:

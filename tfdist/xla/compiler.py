@@ -21,7 +21,9 @@ Jit: TypeAlias = bool | Literal["auto"]
 """Whether to compile a step; "auto" if it may run uncompiled where XLA cannot compile it."""
 
 
-def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, report: Callable[[str], None]) -> _Result:
+def run_compiled(
+    step: Callable[[], _Result], devices: Sequence[str], jit: Jit, report: Callable[[str], None], *, is_repeatable: bool = True
+) -> _Result:
     """Traces `step`, and calls it in the current graph, compiled.
 
     XLA compiles for one device, and cannot call a backend. So the traced graph is cut at each collective, and each part becomes a
@@ -32,6 +34,7 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
         devices: Those of the replicas.
         jit: True or "auto".
         report: Is told why the step runs uncompiled.
+        is_repeatable: False if messages may be in flight while the first segment is compiled.
 
     Raises:
         CompilationError: If `jit` is True, and the step has an operation that XLA cannot compile.
@@ -50,7 +53,13 @@ def run_compiled(step: Callable[[], _Result], devices: Sequence[str], jit: Jit, 
     if unsupported:
         report(f"XLA cannot compile {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}
-    outputs = _call(rewrite(placed, functions, compiles=not unsupported), functions, graph)
+    return structured_like(
+        graph, _call(rewrite(placed, functions, compiles=not unsupported, leads=is_repeatable), functions, graph)
+    )
+
+
+def structured_like(graph: tf.Graph, outputs: Sequence[tf.Tensor]) -> tf.types.experimental.TensorLike:
+    """What a traced function returns, with other tensors in place of its outputs."""
     for output, traced in zip(outputs, graph.outputs, strict=True):
         output.set_shape(traced.shape)
     remaining = iter(outputs)

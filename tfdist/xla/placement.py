@@ -66,7 +66,7 @@ class PlacedGraph:
         self._variables = {tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)}
         self._dynamic = {tensor.name for tensor, given in zip(graph.inputs, inputs, strict=True) if given.is_dynamic}
         self.operations: dict[tf.Operation, Placed] = {}
-        for op in _needed(graph):
+        for op in needed_operations(graph):
             self.operations[op] = self._place(op)
 
     def unsupported(self) -> list[tf.Operation]:
@@ -135,11 +135,14 @@ def short_name(device: str) -> str | None:
     return spec.device_type and f"{spec.device_type}:{spec.device_index or 0}"
 
 
-def _needed(graph: tf.Graph) -> list[tf.Operation]:
-    """The operations that the results and side effects need. The order of creation will not do: inputs can be replaced later."""
+def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> list[tf.Operation]:
+    """The operations that `roots` need, by default the results and side effects, in topological order.
+
+    The order of creation will not do: inputs can be replaced later.
+    """
     seen, order = {tensor.op for tensor in graph.inputs}, []
-    roots = sorted({*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: -op._id)
-    stack = [(op, False) for op in roots]
+    roots = roots or sorted({*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: op._id)
+    stack = [(op, False) for op in reversed(roots)]
     while stack:
         op, is_ready = stack.pop()
         if is_ready:

@@ -156,7 +156,10 @@ class _Function:
             self._declare(placed)
 
     def _declare(self, placed: Placed) -> None:
-        name = self.names[placed.op] = f"{placed.op.name.rpartition('/')[2].rstrip('_0123456789')}_{len(self._operations)}"
+        last, number = placed.op.name.rpartition("/")[2], len(self._operations)
+        # Horovod matches by the last part of a name, and the ranks' graphs may differ in their number of operations.
+        name = f"message_{number}/{last}" if placed.op.type.startswith("Horovod") else f"{last.rstrip('_0123456789')}_{number}"
+        self.names[placed.op] = name
         self._operations.append(placed)
         references = []
         for output in placed.op.op_def.output_arg:

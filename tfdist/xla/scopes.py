@@ -23,9 +23,9 @@ class Outside(enum.IntEnum):
     """It only ends a segment."""
 
 
-def is_compiled() -> bool:
-    """Whether a step is being traced that XLA will compile."""
-    graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+def is_compiled(graph: tf.Graph | None = None) -> bool:
+    """Whether a graph, by default the current one, is part of a step that XLA will compile."""
+    graph = graph or (None if tf.executing_eagerly() else tf.compat.v1.get_default_graph())
     while graph is not None and not getattr(graph, COMPILED, False):
         graph = getattr(graph, "outer_graph", None)
     return graph is not None
@@ -45,7 +45,7 @@ def reason_of(node: tf.compat.v1.NodeDef) -> Outside | None:
     return Outside(node.attr[_ATTRIBUTE].i) if _ATTRIBUTE in node.attr else None
 
 
-def _end_segment(tensors: Sequence[tf.Tensor]) -> tf.Operation:
+def end_segment(tensors: Sequence[tf.Tensor | tf.Operation]) -> tf.Operation:
     """An operation that follows some tensors; whatever depends on it is compiled into a later segment."""
     with outside_xla(Outside.BOUNDARY), tf.control_dependencies(list(tensors)):
         return tf.no_op("tfdist_end_segment")
@@ -54,7 +54,7 @@ def _end_segment(tensors: Sequence[tf.Tensor]) -> tf.Operation:
 def cut_after_buckets(values: list[list[tf.Tensor]], buckets: list[list[int]]) -> None:
     """Has the backward pass compiled in one segment for each bucket: a compiled function hands over all of its results at once."""
     for earlier, later in itertools.pairwise(buckets):
-        with tf.control_dependencies([_end_segment([copy for index in earlier for copy in values[index]])]):
+        with tf.control_dependencies([end_segment([copy for index in earlier for copy in values[index]])]):
             for index in later:
                 values[index] = list(map(_identity, values[index]))
 

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import innermost, leaves
-from tfdist._compat.variables import copies, read_number, unwrap
+from tfdist._compat.variables import copies, local_buffers, read_number, unwrap
 from tfdist.errors import UnsupportedError
 
 
@@ -66,7 +66,7 @@ def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
 
 def create_rate_setter(rate: tf.Variable, velocities: list[tf.Variable]) -> Callable[[float, float], None]:
     """A compiled function that sets the rate, and multiplies velocities by a number."""
-    rates, moved = copies(rate), [copy for variable in velocities for copy in copies(variable)]
+    rates, moved = copies(rate), [copy for variable in velocities for copy in local_buffers(variable)]
 
     @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)] * 2)
     def move(value: tf.Tensor, factor: tf.Tensor) -> None:

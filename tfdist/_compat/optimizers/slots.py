@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves, nested
-from tfdist._compat.variables import copies, fill, optimizer_variables, unwrap, variable_path
+from tfdist._compat.variables import copies, fill, local_buffers, optimizer_variables, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 
 # They divide their moments by 1 - beta^t, which is right only if t started with the moments.
@@ -88,7 +88,7 @@ def reset_moments(
             wanted = patterns is None or any(re.search(pattern, name) for pattern in patterns)
             if wanted and not any(re.search(pattern, name) for pattern in excluded):
                 initial = float(getattr(owner, "initial_accumulator_value", 0.0)) if "accumulator" in name else 0.0
-                for copy in copies(variable):  # a rank may have some rows, or none
+                for copy in local_buffers(variable):  # a rank may have some rows, or none
                     fill(copy, tf.zeros_like(copy.read_value()) + initial)
                 chosen.append(name)
         for inner in leaves(optimizer) if chosen and patterns is None else ():

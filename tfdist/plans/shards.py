@@ -1,0 +1,40 @@
+"""How `shard_weights` divides a tensor among ranks."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+MIN_TABLE_BYTES = 16 * 2**20
+"""From this size on, `shard_optimizer` shards an embedding table itself."""
+
+
+def min_sharded_bytes(fusion_bytes: int) -> int:
+    """A smaller variable stays replicated: its three messages in each step would cost more than its memory."""
+    return fusion_bytes // 256
+
+
+class Layout(NamedTuple):
+    """A tensor as a matrix, of which each rank has a run of rows. Only the last ranks may have fewer, or none.
+
+    Example:
+        >>> [Layout.of((10, 4), 3).rows_of(place) for place in range(3)]
+        [range(0, 4), range(4, 8), range(8, 10)]
+    """
+
+    rows: int
+    width: int
+    ranks: int
+
+    @classmethod
+    def of(cls, shape: Sequence[int], ranks: int) -> "Layout":
+        """A matrix keeps its rows, so that they can be looked up; any other tensor is divided by elements."""
+        return cls(shape[0], shape[1], ranks) if len(shape) == 2 and shape[0] >= ranks else cls(math.prod(shape), 1, ranks)
+
+    @property
+    def padded_rows(self) -> int:
+        """The rows of each rank's message. Its elements are even in number, since 16-bit floats travel in pairs."""
+        rows = -(-self.rows // self.ranks)
+        return rows + rows * self.width % 2
+
+    def rows_of(self, place: int) -> range:
+        return range(min(place * self.padded_rows, self.rows), min((place + 1) * self.padded_rows, self.rows))

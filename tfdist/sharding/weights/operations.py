@@ -1,0 +1,107 @@
+"""What the partitioner knows of TensorFlow's operations: their kinds, their order, and how to copy one."""
+
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+from tensorflow.python.framework.auto_control_deps_utils import get_read_write_resource_inputs
+from tensorflow.python.ops.handle_data_util import copy_handle_data
+
+from tfdist.xla.placement import needed_operations
+
+ELEMENTWISE = frozenset(
+    "Abs Add AddN AddV2 Cast Conj Div DivNoNan Equal Exp Greater GreaterEqual IsFinite IsInf IsNan Less LessEqual Log LogicalAnd "
+    "LogicalNot LogicalOr Maximum Minimum Mul MulNoNan Neg NotEqual OnesLike Pow RealDiv Reciprocal Rsqrt SelectV2 Sign Sqrt "
+    "Square SquaredDifference Sub ZerosLike".split()
+)
+IDENTITIES = frozenset(("EnsureShape", "Identity", "StopGradient"))
+RESHAPES = frozenset(("ExpandDims", "Reshape", "Squeeze"))
+PRODUCTS = frozenset(("BatchMatMulV2", "Einsum", "MatMul"))
+ELEMENTWISE_WRITES = frozenset(("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")) | {
+    f"ResourceApply{name}"
+    for name in "Adadelta AdagradV2 Adam AdaMax AdamWithAmsgrad CenteredRMSProp GradientDescent KerasMomentum RMSProp".split()
+}
+SCATTERS = frozenset(f"ResourceScatter{name}" for name in ("Add", "Div", "Max", "Min", "Mul", "Sub", "Update"))
+REDUCTIONS: dict[str, Callable[[tf.Tensor], tf.Tensor]] = {
+    **dict.fromkeys(("L2Loss", "Mean", "Sum"), tf.reduce_sum),
+    **{"All": tf.reduce_all, "Any": tf.reduce_any, "Max": tf.reduce_max, "Min": tf.reduce_min},
+}
+"""How the results of the shards are combined."""
+_GRADIENT = "tfdist_reduce_scatter"
+_CHEAP = ELEMENTWISE | IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
+
+
+def mark_gradient(gradient: tf.Tensor) -> tf.Tensor:
+    """Stands for the sum of a gradient over all ranks, until the partitioner replaces it."""
+    return tf.raw_ops.Identity(input=gradient, name=_GRADIENT)
+
+
+def is_marked_gradient(op: tf.Operation) -> bool:
+    """Whether `mark_gradient` has created it."""
+    return op.type == "Identity" and op.name.rpartition("/")[2].startswith(_GRADIENT)
+
+
+def sources_of(op: tf.Operation) -> list[tf.Operation]:
+    """The operations that it waits for."""
+    return [*(tensor.op for tensor in op.inputs), *op.control_inputs]
+
+
+def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
+    """The operations that a function runs, as they were traced; but a gradient is reduced as soon as it has been computed."""
+    ready: dict[tf.Operation, int] = {}
+    for op in needed_operations(graph):
+        ready[op] = max((ready.get(source, 0) for source in sources_of(op)), default=0) if op.type in _CHEAP else op._id
+    return needed_operations(graph, sorted(ready, key=lambda op: (ready[op] if is_marked_gradient(op) else op._id, op._id)))
+
+
+def body_of(op: tf.Operation, attribute: str) -> tf.Graph:
+    """The graph of a function that it calls."""
+    return op.graph._get_function(op.get_attr(attribute).name).graph
+
+
+def may_inline(op: tf.Operation) -> bool:
+    """Whether it is a call, and not one that TensorFlow may replace by another implementation, as Keras 2's LSTM by cuDNN's."""
+    return op.type.endswith("PartitionedCall") and not _interface_of(op.graph, op.get_attr("f").name)
+
+
+def _interface_of(graph: tf.Graph, function: str) -> bytes:
+    attributes = graph._get_function(function).cached_definition.attr
+    return attributes["api_implements"].s if "api_implements" in attributes else b""
+
+
+def is_collective(op: tf.Operation) -> bool:
+    """Whether it is part of a message of the executor."""
+    return op.type != "Const" and "_tfdist_collective" in op.node_def.attr
+
+
+def writes(op: tf.Operation, index: int) -> bool:
+    """Whether it may change the variable that is one of its inputs."""
+    return op.inputs[index] in get_read_write_resource_inputs(op)[1]
+
+
+def is_weight(tensor: tf.Tensor) -> bool:
+    """Whether it is the value of a variable, in any dtype."""
+    while tensor.op.type == "Cast" or tensor.op.type in IDENTITIES:
+        tensor = tensor.op.inputs[0]
+    return tensor.op.type == "ReadVariableOp"
+
+
+def static_shape(tensor: tf.Tensor) -> tuple[int, ...] | None:
+    """None unless it is fully known."""
+    return tuple(tensor.shape) if tensor.shape.is_fully_defined() else None
+
+
+def copy_operation(op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False) -> tf.Operation:
+    """The same operation in the current graph, on other inputs."""
+    graph = tf.compat.v1.get_default_graph()
+    attributes = {name: value for name, value in op.node_def.attr.items() if name not in ("_class", "_output_shapes")}
+    for value in attributes.values():
+        for function in [value.func] if value.HasField("func") else value.list.func:
+            interface = _interface_of(op.graph, function.name)
+            for name in [function.name, *(n for n in op.graph._functions if interface and _interface_of(op.graph, n) == interface)]:
+                graph._add_function_recursive(op.graph._get_function(name))
+    with graph.device(op.device):
+        new = graph._create_op_internal(op.type, list(inputs), [each.dtype for each in op.outputs], name=op.name, attrs=attributes)
+    for traced, output in () if on_shards else zip(op.outputs, new.outputs, strict=True):
+        output.set_shape(traced.shape)
+        copy_handle_data(traced, output)
+    return new

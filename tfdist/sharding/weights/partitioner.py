@@ -1,0 +1,205 @@
+"""Rebuilds the graph of a replicated step so that it works on shards."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Collection, Iterator, Sequence
+from typing import TypeAlias
+
+import tensorflow as tf
+
+from tfdist._compat.variables import fill, first_copy, read_copy
+from tfdist.comm.graph_state import graph_state
+from tfdist.sharding.weights import operations
+from tfdist.sharding.weights.operations import body_of, copy_operation, sources_of, writes
+from tfdist.sharding.weights.schedule import Lazy, Schedule
+from tfdist.sharding.weights.tensor_rules import is_lookup, Partial, TensorRules
+from tfdist.sharding.weights.variable import Sharded
+from tfdist.xla.scopes import Outside, outside_xla
+
+Value: TypeAlias = tf.Tensor | Lazy | Partial | Sharded
+"""What stands for a tensor of the traced graph; a `Sharded` for a variable's handle."""
+Results: TypeAlias = tuple[Sequence[Value], list[tf.Operation]]
+"""Those of an operation, and the new operations that stand for its side effects."""
+
+
+class Partitioner:
+    """Copies a traced function into the current graph, operation by operation.
+
+    ```
+    traced                                       becomes
+    reading or assigning a sharded variable      the same on this rank's shard
+    the all-reduce of its gradient               a reduce-scatter
+    an elementwise operation                     the same on shards
+    a sum, norm or maximum of all elements       the same on shards, and one small all-gather for all that are ready
+    looking up or updating rows                  an exchange of those rows
+    anything else                                an all-gather, and the operation as it was
+    ```
+
+    The last rule makes any model and any optimizer exact; the others only save memory and traffic.
+
+    Args:
+        schedule: That of the current graph.
+        shapes: Those of the sharded variables.
+        unsharded: Variables that are whole during the step, since each replica writes its own values to them.
+
+    Attributes:
+        written: The variables whose shard or whole value the new graph changes.
+
+    Reference:
+        Xu et al. 2020, arXiv 2004.13336, which shards the weight update in this way.
+    """
+
+    def __init__(self, schedule: Schedule, shapes: Collection[tuple[int, ...]], unsharded: Sequence[Sharded] = ()) -> None:
+        self._schedule, self._shapes, self._rules, self._unsharded = schedule, shapes, TensorRules(schedule, shapes), unsharded
+        self._reads: dict[Sharded, Lazy] = {}
+        self.written: set[Sharded] = set()
+        self._barrier: list[tf.Operation] = []
+        self._at_end = contextlib.ExitStack()
+
+    def run(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[tf.Tensor]:
+        """Returns the function's outputs."""
+        with self._at_end:
+            return list(map(self._schedule.whole, self._inline(graph, inputs)[0]))
+
+    def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> Results:
+        values = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}
+        effects: dict[tf.Operation, list[tf.Operation]] = {}
+        remaining = operations.in_program_order(graph)
+        while remaining:
+            # What needs a partial reduction waits for the next pass, so that the norms of all layers travel together.
+            waiting: dict[tf.Operation, None] = {}
+            for op in remaining:
+                given = [values.get(tensor.name) for tensor in op.inputs]
+                if any(isinstance(each, Partial) for each in given) or (waiting and any(s in waiting for s in sources_of(op))):
+                    waiting[op] = None
+                    continue
+                results, effects[op] = self._copy(op, given, [new for old in op.control_inputs for new in effects.get(old, ())])
+                values.update((tensor.name, result) for tensor, result in zip(op.outputs, results, strict=False))
+            if partial := {name: value for name, value in values.items() if isinstance(value, Partial)}:
+                gathered = self._schedule.collectives.all_gather_numbers([each.local for each in partial.values()])
+                values.update((name, partial[name].finish(each)) for name, each in zip(partial, gathered, strict=True))
+            remaining = list(waiting)
+        return [values[tensor.name] for tensor in graph.outputs], [new for old in graph.control_outputs for new in effects[old]]
+
+    def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+        are_special = [isinstance(each, Lazy | Sharded) for each in inputs]
+        if operations.is_marked_gradient(op):
+            return [self._schedule.reduce_scatter(self._schedule.whole(inputs[0]), tuple(op.outputs[0].shape))], after
+        if operations.may_inline(op) and (any(are_special) or not op.node_def.attr["_XlaMustCompile"].b):
+            with tf.device(op.device), tf.control_dependencies(after):
+                return self._inline(body_of(op, "f"), inputs)
+        if any(are_special) and (op.type in operations.IDENTITIES or op.type == "IdentityN"):
+            return inputs, after
+        if any(are_special) and op.type in ("Shape", "ShapeN", "Size", "VariableShape"):
+            with tf.device(op.device):
+                return [_size_or_shape(op, each) for each in inputs], after
+        if any(isinstance(each, Sharded) for each in inputs):
+            return self._on_variables(op, inputs, [*after, *self._barrier])
+        with tf.device(op.device) if any(are_special) else contextlib.nullcontext():
+            result = self._rules.apply(op, inputs)
+        return self._on_wholes(op, inputs, after) if result is None else ([result], after)
+
+    def _on_wholes(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+        wholes = list(map(self._schedule.whole, inputs))
+        start = self._schedule.start_of_block() if any(isinstance(each, Lazy) for each in inputs) else []
+        # A traced collective may have waited for a later pass than the read of the token that orders it.
+        sent = self._schedule.collectives.last_message() if operations.is_collective(op) else []
+        with tf.control_dependencies([*after, *start, *sent]):
+            new = copy_operation(op, wholes)
+        self._schedule.add(new)
+        if op.type == "PyFunc" and "tfdist_barrier" in op.name and not self._barrier:
+            # Shards may be replaced until the step's barrier ends.
+            self._barrier, graph_state()["barrier"] = [new], new.outputs[0]
+            self._at_end.enter_context(self._materialized(self._unsharded, self._unsharded))
+        return new.outputs, [new]
+
+    def _on_variables(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+        first, variables = inputs[0], [each for each in inputs if isinstance(each, Sharded)]
+        written = [each for index, each in enumerate(inputs) if isinstance(each, Sharded) and writes(op, index)]
+        if op.type == "ReadVariableOp":
+            return [self._read(first)], []
+        if op.type == "ResourceGather" and is_lookup(op, first.shape, first.layout):
+            indices = self._schedule.whole(inputs[1])
+            with tf.device(first.device):
+                return [self._schedule.collectives.look_up(first.shard.sparse_read, first.layout, indices)], []
+        if op.type in operations.ELEMENTWISE_WRITES and len(variables) == sum(each.dtype == tf.resource for each in op.inputs):
+            shards = [
+                x.shard.handle if isinstance(x, Sharded) else self._rules.operand(x, first.shape, first.layout) for x in inputs
+            ]
+            with tf.control_dependencies(after):
+                results: Results = [], [copy_operation(op, shards, on_shards=True)]
+        elif op.type in operations.SCATTERS and first.shape == first.layout[:2] and [t.shape.rank for t in op.inputs[1:]] == [1, 2]:
+            results = self._scatter(op, first, inputs[1:], after)
+        elif op.type == "If" and written:
+            results = self._branch(op, inputs, after)
+        else:  # such as the loop of a recurrent layer, which ranks may run a different number of times
+            with self._materialized(variables, written):
+                outputs, effects = self._on_wholes(op, [x.handle if isinstance(x, Sharded) else x for x in inputs], after)
+            passed_on = {index: x for index, x in enumerate(inputs) if isinstance(x, Sharded) and op.type.endswith("While")}
+            results = [passed_on.get(index, output) for index, output in enumerate(outputs)], effects
+        self.written.update(written)
+        for each in written:
+            self._reads.pop(each, None)
+        return results
+
+    def _read(self, variable: Sharded) -> Lazy:
+        if variable not in self._reads:
+            # XLA would copy a shard that it reads only to hand it to an all-gather.
+            is_gathered = self._barrier and not variable.is_slot and variable not in self.written
+            with tf.device(variable.device), tf.control_dependencies(self._barrier):
+                with outside_xla() if is_gathered else contextlib.nullcontext():
+                    shard = read_copy(variable.shard)
+            self._reads[variable] = Lazy(variable.shape, variable.layout, lambda: shard, is_update=variable.is_slot)
+        return self._reads[variable]
+
+    def _scatter(self, op: tf.Operation, variable: Sharded, inputs: list[Value], after: list[tf.Operation]) -> Results:
+        (indices, values), rows = map(self._schedule.whole, inputs), variable.rows
+        with outside_xla(Outside.DYNAMIC):
+            with tf.device("CPU:0"):
+                own = tf.reshape(tf.where((indices >= rows.start) & (indices < rows.stop)), [-1])
+                local = tf.gather(indices, own) - rows.start
+            with tf.device(variable.device), tf.control_dependencies(after):
+                return [], [copy_operation(op, [variable.shard.handle, local, tf.gather(values, own)], on_shards=True)]
+
+    def _branch(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+        """A condition on an update, as of loss scaling. All ranks take the same branch, so it may communicate."""
+        for each in inputs:
+            if isinstance(each, Lazy) and each.is_replicated:
+                self._schedule.shard(each, each.layout)  # what one branch computes, nothing else could use
+        predicate, *given = (x if not isinstance(x, Lazy) or x.is_replicated else self._schedule.whole(x) for x in inputs)
+        given = [dataclasses.replace(each, compute_whole=None) if isinstance(each, Lazy) else each for each in given]
+
+        def branch(name: str) -> list[tf.Tensor]:
+            inner = Partitioner(Schedule(self._schedule.collectives, self._schedule.block_bytes), self._shapes)
+            return [tf.zeros([]), *inner.run(body_of(op, name), given)]
+
+        barrier = graph_state()["barrier"]
+        with tf.device(op.device), tf.control_dependencies(after):
+            done, *outputs = tf.nest.flatten(tf.cond(predicate, lambda: branch("then_branch"), lambda: branch("else_branch")))
+        graph_state()["barrier"] = barrier
+        return outputs, [done.op]
+
+    @contextlib.contextmanager
+    def _materialized(self, variables: Sequence[Sharded], written: Collection[Sharded]) -> Iterator[None]:
+        """In here the variables themselves hold their whole values."""
+        copies = {each: first_copy(each.variable()) for each in variables}
+        for each, copy in copies.items():
+            whole = self._schedule.whole(self._read(each))
+            with tf.device(each.device), outside_xla():
+                fill(copy, whole)
+        yield
+        self.written.update(copies)
+        for each, copy in copies.items():
+            with tf.device(each.device), outside_xla():
+                if each in written:
+                    each.set_shard(self._schedule.shard(read_copy(copy), each.layout))
+                fill(copy, tf.zeros([0, *each.shape[1:]], each.dtype))
+
+
+def _size_or_shape(op: tf.Operation, value: Value) -> tf.Tensor:
+    if not isinstance(value, Lazy | Sharded):
+        return tf.shape(value, op.outputs[0].dtype)
+    return tf.constant(math.prod(value.shape) if op.type == "Size" else value.shape, op.outputs[0].dtype)

@@ -1,0 +1,112 @@
+"""Decides when weights are gathered and freed, and when gradients are reduce-scattered."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist.plans.shards import Layout
+from tfdist.sharding.weights.collectives import ShardCollectives
+from tfdist.xla.scopes import end_segment, is_compiled
+
+
+@dataclasses.dataclass(eq=False)
+class Lazy:
+    """A tensor of the size of a weight, which is computed when it is needed, and only this rank's shard if that will do.
+
+    Attributes:
+        compute_shard: None if the shard must be cut out of the whole.
+        compute_whole: None if the shards are gathered.
+        is_replicated: Whether it is known to be equal on all ranks, so that their shards make up the whole.
+        is_update: Whether it comes from a reduced gradient or optimizer state, which only meet replicated values.
+    """
+
+    shape: tuple[int, ...]
+    layout: Layout
+    compute_shard: Callable[[], tf.Tensor] | None
+    compute_whole: Callable[[], tf.Tensor] | None = None
+    is_replicated: bool = True
+    is_update: bool = False
+    shard: tf.Tensor | None = None
+
+
+@dataclasses.dataclass
+class _Block:
+    """Consecutive operations of the step, with the weights that they need and the gradients that they produce."""
+
+    gathered_bytes: int = 0
+    wholes: dict[Lazy, tf.Tensor] = dataclasses.field(default_factory=dict)
+    gradients: list[Lazy] = dataclasses.field(default_factory=list)
+    operations: list[tf.Operation] = dataclasses.field(default_factory=list)
+    end: list[tf.Operation] = dataclasses.field(default_factory=list)
+
+
+class Schedule:
+    """Divides a graph into blocks that need about `block_bytes` of weights, and keeps those of two blocks at a time.
+
+    ```
+    device     compute k-2 | compute k-1                          | compute k
+    network                | reduce-scatter k-2, all-gather k     | reduce-scatter k-1, all-gather k+1
+    ```
+
+    TensorFlow frees a tensor after its last use. So a weight that is needed later, as by the backward pass, is gathered again.
+    """
+
+    def __init__(self, collectives: ShardCollectives, block_bytes: int) -> None:
+        self.collectives, self.block_bytes = collectives, block_bytes
+        self._previous, self._current = _Block(), _Block()
+        self._prefetch_after: list[tf.Operation] = []
+
+    def whole(self, value: Lazy | tf.Tensor) -> tf.Tensor:
+        if not isinstance(value, Lazy):
+            return value
+        for block in (self._current, self._previous):
+            if value in block.wholes:
+                return block.wholes[value]
+        whole = value.compute_whole() if value.compute_whole else self._gather(value)
+        self._current.wholes[value] = whole
+        return whole
+
+    def shard(self, value: Lazy | tf.Tensor, layout: Layout) -> tf.Tensor:
+        if isinstance(value, Lazy) and value.layout == layout and value.compute_shard:
+            value.shard = value.compute_shard() if value.shard is None else value.shard
+            return value.shard
+        whole, rows = self.whole(value), layout.rows_of(self.collectives.place)
+        with tf.device(whole.device):  # a slice may be a view, which would keep the whole alive
+            return tf.gather(tf.reshape(whole, layout[:2]), tf.range(rows.start, rows.stop))
+
+    def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...]) -> Lazy:
+        """The sum over all ranks. It is sent with the next block's gathers at the latest."""
+        layout = Layout.of(shape, self.collectives.size)
+        gradient.set_shape(shape)
+        total = Lazy(shape, layout, functools.partial(self.collectives.reduce_scatter, gradient, layout), is_update=True)
+        self._current.gradients.append(total)
+        return total
+
+    def add(self, op: tf.Operation) -> None:
+        """Makes an operation part of the current block."""
+        if op.inputs and all(tensor.op.type != "Switch" for tensor in op.inputs):  # nothing may wait for a branch not taken
+            self._current.operations.append(op)
+
+    def start_of_block(self) -> list[tf.Operation]:
+        """What an operation on whole weights waits for; XLA would otherwise compile two blocks into one, and not prefetch."""
+        return self._previous.end if is_compiled() else self._prefetch_after
+
+    def _gather(self, value: Lazy) -> tf.Tensor:
+        shard = self.shard(value, value.layout)
+        if self._current.gathered_bytes >= self.block_bytes and self._current.operations:
+            self._next_block()
+        self._current.gathered_bytes += math.prod(value.shape) * shard.dtype.size
+        with tf.control_dependencies(self._prefetch_after):
+            return self.collectives.all_gather(shard, value.layout, value.shape)
+
+    def _next_block(self) -> None:
+        for gradient in self._previous.gradients:
+            self.shard(gradient, gradient.layout)
+        # Only the last operations: one that another waits for cannot be fused with the next.
+        last = [op for op in self._current.operations if not any(tensor.consumers() for tensor in op.outputs)]
+        with tf.device(self._current.operations[-1].device):
+            self._current.end = [end_segment(last or self._current.operations[-1:])]
+        self._prefetch_after, self._previous, self._current = self._previous.end, self._current, _Block()

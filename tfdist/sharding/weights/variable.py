@@ -1,0 +1,246 @@
+"""A sharded variable, which outside of steps behaves like a whole one."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.eager import record
+from tensorflow.python.ops.resource_variable_ops import ResourceVariable, UninitializedVariable
+from tensorflow.python.saved_model.save_context import in_save_context
+
+from tfdist._compat.variables import first_copy, read_copy
+from tfdist.errors import InvalidArgumentError, UnsupportedStepError
+from tfdist.integration.variables import MirroredVariable
+from tfdist.plans.shards import Layout
+from tfdist.state.placement import Placement, set_placement
+from tfdist.xla.scopes import is_compiled
+
+
+class Store(Protocol):
+    """What a variable needs of the other ranks; see `ShardStore`."""
+
+    size: int
+    place: int
+    is_in_step: bool
+
+    def gather(self, sharded: Sharded) -> np.ndarray: ...
+    def register(self, variables: Sequence[Sharded]) -> None: ...
+    def synchronize(self, variables: Sequence[Sharded]) -> None: ...
+
+
+class Sharded(Placement):
+    """Takes over the values of a variable, and leaves it empty. They are in one of three places.
+
+    ```
+    host memory         after it was created or assigned
+    the variable        after code outside of a step needed it on the device, such as `generate` or an eager tape
+    the ranks' shards   otherwise; a step first moves rank 0's whole value there, and reading gathers a temporary copy
+    ```
+
+    Attributes:
+        shard: This rank's rows.
+        number: What all ranks call it; None until they have used it together.
+        constant: The value of all elements, if it is optimizer state that has only one.
+        is_changed: Whether its whole value may be newer than the shards.
+    """
+
+    is_sharded, is_released = True, False
+    _created = itertools.count()
+
+    def __init__(self, variable: tf.Variable, store: Store) -> None:
+        copy = first_copy(variable)
+        self.store, self.variable, self.order = store, weakref.ref(variable), next(self._created)
+        self.name, self.shape, self.dtype = variable.name, tuple(variable.shape), variable.dtype
+        self.is_slot, self.layout = variable.tfdist_slot_of is not None, Layout.of(self.shape, store.size)
+        self.rows, self.device = self.layout.rows_of(store.place), copy.device
+        with tf.device(self.device):
+            self.shard = UninitializedVariable(shape=[len(self.rows), self.layout.width], dtype=self.dtype, trainable=False)
+        self.number: int | None = None
+        self.constant: float | None = None
+        self._on_host: Callable[[], tf.Tensor] | None = None
+        self.is_on_device = self.is_changed = True
+        self.assign(read_copy(copy))
+        copy._distributed_container = self.variable  # or TensorFlow would ask the handle for it
+        copy.handle.tfdist_sharded, copy.__class__, variable.__class__ = self, _Intercepted, _Mirrored
+        set_placement([variable], self)
+
+    @property
+    def is_whole(self) -> bool:
+        return self.is_on_device or self._on_host is not None
+
+    @property
+    def handle(self) -> tf.Tensor:
+        """That of the variable itself."""
+        return first_copy(self.variable())._handle
+
+    def read(self) -> tf.Tensor:
+        if self.is_on_device:
+            return tf.raw_ops.ReadVariableOp(resource=self.handle, dtype=self.dtype)
+        with tf.device("CPU:0"):
+            return self._on_host() if self._on_host else tf.convert_to_tensor(self.store.gather(self))
+
+    def assign(self, value: tf.Tensor) -> None:
+        if tuple(value.shape) != self.shape:
+            message = f"The variable {self.name} needs a value of shape {self.shape}."
+            raise InvalidArgumentError(message, shape=tuple(value.shape))
+        with tf.device("CPU:0"):
+            value = tf.identity(value)
+            lowest = float(tf.reduce_min(value)) if self.is_slot else None
+            constant = lowest if self.is_slot and lowest == float(tf.reduce_max(value)) else None
+        read = _filled(self.shape, constant, self.dtype) if constant is not None else _spilled(value) if self.is_slot else None
+        self.drop_whole()
+        self._on_host, self.constant, self.is_changed = read or (lambda: value), constant, True
+
+    def materialize(self) -> None:
+        """Puts the whole value into the variable until the next step."""
+        if not self.is_on_device:
+            tf.raw_ops.AssignVariableOp(resource=self.handle, value=self.read())
+        self._on_host, self.constant, self.is_on_device, self.is_changed = None, None, True, True
+
+    def drop_whole(self) -> None:
+        if self.is_on_device and self.variable() is not None:
+            tf.raw_ops.AssignVariableOp(resource=self.handle, value=tf.zeros([0, *self.shape[1:]], self.dtype))
+        self._on_host, self.constant, self.is_on_device, self.is_changed = None, None, False, False
+
+    def release(self) -> None:
+        """Makes it an ordinary variable for good; another feature has given it a placement."""
+        self.materialize()
+        variable: tf.Variable = self.variable()
+        first_copy(variable).__class__, variable.__class__ = ResourceVariable, MirroredVariable
+        del self.handle.tfdist_sharded
+        self.is_released = True
+
+    def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
+        self.store.synchronize([self])
+        return [self.shard]
+
+    def local_range(self, variable: tf.Variable) -> range:
+        return range(self.rows.start * self.layout.width, self.rows.stop * self.layout.width)
+
+    def read_local(self, variable: tf.Variable) -> tf.Tensor:
+        return read_copy(self.buffers(variable)[0])
+
+    def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
+        self.store.register([self])
+        self.drop_whole()
+        self.set_shard(values)
+
+    def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
+        tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=tf.reshape(tf.cast(values, self.dtype), self.shard.shape))
+
+    def note_use(self, *, in_step: bool) -> None:
+        """Refuses a function that needs it both whole and sharded."""
+        graph = tf.compat.v1.get_default_graph()
+        while graph.outer_graph.building_function:
+            graph = graph.outer_graph
+        graph.tfdist_sharded_uses = getattr(graph, "tfdist_sharded_uses", {})
+        if graph.tfdist_sharded_uses.setdefault(self.order, in_step) != in_step:
+            raise UnsupportedStepError(
+                "One tf.function cannot use a sharded variable both inside and outside of `strategy.run`. Move that code into "
+                "the step, or into a function of its own.",
+                variable=self.name,
+                function=graph.name,
+            )
+
+
+def _filled(shape: tuple[int, ...], constant: float, dtype: tf.DType) -> Callable[[], tf.Tensor]:
+    return lambda: tf.fill(shape, tf.constant(constant, dtype))
+
+
+def _spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
+    """Loaded optimizer state is several times the size of the weights, so it waits for the next step in a temporary file."""
+    shape, dtype = value.shape, value.dtype.as_numpy_dtype
+    folder = tempfile.TemporaryDirectory(prefix="tfdist-state-")
+    path = f"{folder.name}/values"
+
+    def read() -> tf.Tensor:
+        return tf.convert_to_tensor(np.fromfile(path, np.uint8).view(dtype).reshape(shape))
+
+    weakref.finalize(read, folder.cleanup)
+    np.asarray(value).reshape(-1).view(np.uint8).tofile(path)
+    return read
+
+
+class _Mirrored(MirroredVariable):
+    """The variable that Keras holds. Under mixed precision Keras 2 wraps it in an object of a subclass, as `_variable`."""
+
+    @property
+    def tfdist_placement(self) -> Placement:
+        return vars(vars(self).get("_variable", self))["tfdist_placement"]
+
+    @tfdist_placement.setter
+    def tfdist_placement(self, placement: Placement) -> None:
+        vars(vars(self).get("_variable", self))["tfdist_placement"] = placement
+
+    def _get_cross_replica(self) -> tf.Variable:
+        return first_copy(self)  # not its value, which TensorFlow would gather for each `hasattr`
+
+
+class _Intercepted(ResourceVariable):
+    """The device's copy of a sharded variable. Every operation on a variable asks for its handle."""
+
+    @property
+    def handle(self) -> tf.Tensor:
+        sharded: Sharded = self._handle.tfdist_sharded
+        if tf.executing_eagerly():
+            sharded.materialize()
+        elif tf.inside_function() and not sharded.store.is_in_step and not in_save_context():
+            _materialize_in_each_call(sharded)
+        return self._handle
+
+    @property
+    def device(self) -> str:
+        return self._handle.device
+
+    @property
+    def graph(self) -> tf.Graph:
+        return self._handle.graph
+
+    def __repr__(self) -> str:
+        return f"<tf.Variable {self.name!r} shape={self.shape} dtype={self.dtype.name}, sharded>"
+
+    def _is_off_device(self) -> bool:
+        return tf.executing_eagerly() and not self._handle.tfdist_sharded.is_on_device
+
+    def is_initialized(self, name: str | None = None) -> tf.Tensor:
+        return tf.constant(True)
+
+    def _read_variable_op(self, no_copy: bool = False) -> tf.Tensor:
+        if tf.executing_eagerly() and not record.could_possibly_record():
+            return self._handle.tfdist_sharded.read()
+        return super()._read_variable_op(no_copy)
+
+    def assign(self, value: object, use_locking: object = None, name: str | None = None, read_value: bool = True) -> object:
+        if not self._is_off_device():
+            return super().assign(value, use_locking, name, read_value)
+        self._handle.tfdist_sharded.assign(tf.convert_to_tensor(value, self.dtype))
+        return self if read_value else None
+
+    def assign_add(self, delta: object, *args: object, **kwargs: object) -> object:
+        return self.assign(self + delta) if self._is_off_device() else super().assign_add(delta, *args, **kwargs)
+
+    def assign_sub(self, delta: object, *args: object, **kwargs: object) -> object:
+        return self.assign(self - delta) if self._is_off_device() else super().assign_sub(delta, *args, **kwargs)
+
+
+def _materialize_in_each_call(sharded: Sharded) -> None:
+    """Not when the function is traced: Keras traces layers only to learn their shapes, and steps may run between two calls."""
+    sharded.note_use(in_step=False)
+    graph = tf.compat.v1.get_default_graph()
+    while graph.is_control_flow_graph or is_compiled(graph):
+        graph = graph.outer_graph
+    with tf.init_scope():
+        unused = tf.zeros([])
+
+    def materialize() -> tf.Tensor:
+        sharded.materialize()
+        return unused
+
+    with graph.as_default():
+        graph.capture_call_time_value(materialize, tf.TensorSpec([]), f"tfdist_sharded_{sharded.order}", default_value=unused)

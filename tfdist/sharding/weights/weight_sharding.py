@@ -1,0 +1,187 @@
+"""The components that decide which variables are sharded, and have each step partitioned."""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+import tensorflow as tf
+from tensorflow.python.framework import func_graph
+
+from tfdist._compat.calls import Call, is_running
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, model_variables, training_variables_of, unwrap, variable_path
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.graph_state import graph_state
+from tfdist.comm.tensors import Gradient, size_bytes
+from tfdist.compatibility import check_compatible, Feature, Features
+from tfdist.integration.variables import MirroredVariable
+from tfdist.plans import shards
+from tfdist.sharding.weights.collectives import ShardCollectives
+from tfdist.sharding.weights.operations import mark_gradient
+from tfdist.sharding.weights.partitioner import Partitioner
+from tfdist.sharding.weights.schedule import Schedule
+from tfdist.sharding.weights.store import ShardStore
+from tfdist.sharding.weights.variable import Sharded
+from tfdist.state.placement import placement_of, REPLICATED, set_placement
+from tfdist.step.components import Weights
+from tfdist.step.features import optimizer_features
+from tfdist.step.runner import StepRunner
+from tfdist.step.step import Step
+from tfdist.xla.compiler import structured_like
+
+_Result = TypeVar("_Result")
+
+
+class WeightSharding(Weights):
+    """Each rank holds a shard of every large weight, of its gradient and of its optimizer state.
+
+    A step is traced as if weights were replicated, and its graph is then partitioned. So neither the model nor the optimizer is
+    changed, or even known.
+
+    Reference:
+        Rajbhandari et al. 2019, arXiv 1910.02054, section 5.3; Zhao et al. 2023, arXiv 2304.11277.
+    """
+
+    _keeps_whole = False  # in steps that change no weights
+
+    def __init__(self, runner: StepRunner, coordinator: Coordinator, groups: Sequence[Sequence[int]], fusion_bytes: int) -> None:
+        self._context, self._groups, self._fusion_bytes = runner.context, groups, fusion_bytes
+        self._store = ShardStore(runner.group, coordinator, groups)
+        self._sharded = weakref.WeakSet[Sharded]()
+
+    @functools.cached_property
+    def _collectives(self) -> ShardCollectives:
+        with tf.init_scope():
+            return ShardCollectives(self._context, self._groups)
+
+    @property
+    def features(self) -> Features:
+        return {Feature.WEIGHT_SHARDING: True}
+
+    def begin_step(self) -> bool:
+        check_compatible(self.features, {Feature.EAGER: tf.executing_eagerly()})
+        return True
+
+    def on_variable_created(self, variable: tf.Variable) -> None:
+        if size_bytes(variable) >= shards.min_sharded_bytes(self._fusion_bytes):
+            self._shard(variable)
+
+    def _shard(self, variable: tf.Variable) -> None:
+        is_divisible = (variable.shape.num_elements() or 0) > 1 and variable.dtype.is_floating and variable.dtype.size > 1
+        if is_divisible and isinstance(variable, MirroredVariable) and placement_of(variable) is REPLICATED:
+            with tf.init_scope():
+                if first_copy(variable).is_initialized():  # else the first run of a traced step initializes it
+                    self._sharded.add(Sharded(variable, self._store))
+
+    def on_call_begin(self, call: Call, *, trains: bool) -> None:
+        in_use = optimizer_features(getattr(call.model, "optimizer", None) if trains else None)
+        check_compatible(self.features, in_use, {Feature.EAGER: call.model.run_eagerly or None})
+        weights = _sharded_among(model_variables(call.model))
+        if any(each.number is None for each in weights):  # frees the whole copy before tracing needs memory
+            self._store.synchronize(weights)
+
+    def on_fit_ready(self, arguments: dict[str, object]) -> None:
+        self._store.fit_thread = threading.current_thread()
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        self._store.fit_thread = None
+
+    def reshard(self, variables: Sequence[tf.Variable]) -> None:
+        if sharded := _sharded_among(variables):
+            self._store.synchronize(sharded)
+
+    def reduce_scatter(self, gradient: Gradient) -> tf.Tensor | None:
+        step, (local,) = self._context.step, self._context.copies(gradient)
+        if step is None or not self._store.is_in_step or isinstance(local, tf.IndexedSlices) or not step.reaches(()):
+            return None
+        return mark_gradient(self._context.weighted(local, may_branch=False)[0])
+
+    def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        self._store.is_in_step = True
+        try:
+            return self._partition(step, run_phases)
+        finally:
+            self._store.is_in_step = False
+
+    def _partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        def traced() -> _Result:
+            step.restart()
+            return run_phases()
+
+        graph_state()  # the traced graph shares it
+        graph = func_graph.func_graph_from_py_func("tfdist_replicated_step", traced, (), {})
+        tf.compat.v1.get_default_graph().tfdist_source = graph  # which owns the Python functions that operations call
+        captured = [*graph.external_captures, *tf.nest.flatten([closure() for closure in graph.deferred_external_captures])]
+        used = self._register(captured)
+        written = step.written | step.assigned_weights
+        unsharded = [each for each in used if id(each.variable()) in written]
+        by_handle = {id(each.handle): each for each in used if each not in unsharded}
+        partitioner = Partitioner(Schedule(self._collectives, self._fusion_bytes), {each.shape for each in used}, unsharded)
+        current = tf.compat.v1.get_default_graph()
+        outputs = partitioner.run(graph, [by_handle.get(id(each)) or current.capture(each) for each in captured])
+        step.before_barrier = functools.partial(
+            self._store.scatter, used, keeps_whole=self._keeps_whole and not partitioner.written
+        )
+        while current.building_function:  # or each call of these functions would ask for the variables' handles
+            for each in used:
+                current._watched_variables.discard(first_copy(each.variable()))
+            current = current.outer_graph
+        return structured_like(graph, outputs)
+
+    def _register(self, captured: Sequence[tf.Tensor]) -> list[Sharded]:
+        found = sorted((each.tfdist_sharded for each in captured if hasattr(each, "tfdist_sharded")), key=lambda each: each.order)
+        used = [each for each in found if placement_of(each.variable()) is each]
+        for each in used:
+            each.note_use(in_step=True)
+        with tf.init_scope():
+            for each in found:
+                if placement_of(each.variable()) is not each:  # such as accumulated gradients, which differ by rank
+                    each.release()
+            self._store.register(used)
+        return used
+
+
+class TableSharding(WeightSharding):
+    """The same for large embedding tables alone, which are whole again after `fit`; for `shard_optimizer`.
+
+    Most optimizers change every row in every step, so a replicated table would have to be gathered whole each time.
+    """
+
+    _keeps_whole = True
+
+    @property
+    def features(self) -> Features:
+        return {}
+
+    def begin_step(self) -> bool:
+        alive = sorted((each for each in self._sharded if placement_of(each.variable()) is each), key=lambda each: each.order)
+        if not is_running() and (new := [each for each in alive if each.number is None]):
+            self._store.synchronize(new)  # a custom training loop uses whole tables, which must start as rank 0's
+        return bool(alive) and is_running() and not tf.executing_eagerly()
+
+    def on_variable_created(self, variable: tf.Variable) -> None:
+        is_table = variable.trainable and variable.shape.rank == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
+        if (is_table and size_bytes(variable) >= shards.MIN_TABLE_BYTES) or placement_of(variable.tfdist_slot_of).is_sharded:
+            self._shard(variable)
+
+    def on_call_begin(self, call: Call, *, trains: bool) -> None:
+        needs_owners = Feature.KFAC in optimizer_features(getattr(call.model, "optimizer", None))
+        if needs_owners or call.model.run_eagerly or tf.config.functions_run_eagerly():  # likewise
+            self.reshard(training_variables_of(call.model))
+        for each in _sharded_among(training_variables_of(call.model)) if needs_owners else ():
+            set_placement([each.variable()], REPLICATED)
+            each.release()
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        super().on_fit_end(model, completed=completed)
+        for each in _sharded_among(training_variables_of(model)) if completed else ():  # so that no rank needs the others to save
+            each.materialize()
+
+
+def _sharded_among(variables: Iterable[tf.Variable]) -> list[Sharded]:
+    placements = (placement_of(unwrap(variable)) for variable in variables)
+    return list(dict.fromkeys(each for each in placements if isinstance(each, Sharded)))
