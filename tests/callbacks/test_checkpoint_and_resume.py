@@ -10,6 +10,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks, skip_unless_installed
 from tests.killing import start, weights_differ
+from tests.state.stored import files, flip_a_bit, load, pack, save
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
@@ -18,8 +19,6 @@ from tfdist.data import rampable
 from tfdist.errors import CheckpointError, InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, LARS
-from tfdist.state import checkpoint_file
-from tfdist.state.checkpoint_file import Checkpoint
 
 
 class Noise(keras.callbacks.Callback):
@@ -111,7 +110,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp
     assert getattr(parts.optimizer, "scale", 1) == getattr(whole.optimizer, "scale", 1)
     assert len(noise.drawn) == 5
     assert len(set(noise.drawn)) == 5
-    assert len(checkpoint_file.files(tmp_path / "parts")) == 2
+    assert len(files(tmp_path / "parts")) == 2
     other, _ = run(tmp_path / "unshuffled", 5, optimizer=optimizer, dropout=dropout)
     assert any((mine != theirs).any() for mine, theirs in zip(other.get_weights(), whole.get_weights(), strict=True))
 
@@ -204,7 +203,7 @@ def test_in_the_middle_of_an_epoch(tmp_path):
         assert history.epoch == [2, 3]
         for log, values in whole_history.history.items():
             np.testing.assert_allclose(history.history[log], values[2:], rtol=1e-6, err_msg=f"{name} {log}")
-        names = [path.name for path in checkpoint_file.files(tmp_path / name)]
+        names = [path.name for path in files(tmp_path / name)]
         assert names == ["epoch-000003-step-00000006.tfdist", "epoch-000004.tfdist"]
 
 
@@ -214,7 +213,7 @@ def test_nothing_is_saved_during_accumulation(tmp_path):
 
     settings = {"every_steps": 1, "keep": 99}
     whole, _ = run(tmp_path / "whole", 3, optimizer=optimizer, data=shuffled, settings=settings)
-    assert [path.name for path in checkpoint_file.files(tmp_path / "whole")][:3] == [
+    assert [path.name for path in files(tmp_path / "whole")][:3] == [
         "epoch-000001.tfdist",
         "epoch-000001-step-00000002.tfdist",
         "epoch-000002.tfdist",
@@ -267,17 +266,16 @@ def test_a_state_with_nan_is_not_written():
 def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
     whole, _ = run(tmp_path / "whole", 4)
     run(tmp_path / "parts", 3)
-    older, newer = checkpoint_file.files(tmp_path / "parts")
+    older, newer = files(tmp_path / "parts")
     newer.write_bytes(newer.read_bytes()[:-100])
     (tmp_path / "parts" / "epoch-000009.tmp").write_bytes(b"half a file")
     parts, history = run(tmp_path / "parts", 4)
     assert history.epoch == [2, 3]
     assert "epoch-000003.tfdist is damaged" in caplog.text
+    assert not list((tmp_path / "parts").glob("*.tmp"))
     assert_same_weights(parts, whole)
-    for path in checkpoint_file.files(tmp_path / "parts"):
-        data = bytearray(path.read_bytes())
-        data[len(data) // 2] ^= 1
-        path.write_bytes(bytes(data))
+    for path in files(tmp_path / "parts"):
+        flip_a_bit(path)
     before = {path: path.read_bytes() for path in (tmp_path / "parts").iterdir()}
     with pytest.raises(CheckpointError, match=r"parts.*epoch-000004.tfdist.*epoch-"):
         run(tmp_path / "parts", 5)
@@ -294,8 +292,8 @@ def test_checkpoints_of_another_model_are_refused(tmp_path):
         model.compile(sgd(), "mse")
     with pytest.raises(CheckpointError, match=r"kernel \(6, 8\) in the file, kernel \(6, 1\) here"):
         model.fit(*some_data(), verbose=0, callbacks=[CheckpointAndResume(tmp_path)])
-    path, checkpoint = checkpoint_file.newest(tmp_path)
-    path.write_bytes(checkpoint_file.pack(Checkpoint({**checkpoint.about, "format": 99}, checkpoint.arrays)))
+    about, arrays = load(tmp_path)
+    files(tmp_path)[-1].write_bytes(pack({**about, "format": 99}, arrays))
     with refused(CheckpointError, format=99):
         run(tmp_path, 2)
 
@@ -353,7 +351,7 @@ def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
 def test_every_epochs_and_wrong_arguments(tmp_path):
     x, y = some_data()
     model_of(sgd).fit(x, y, epochs=5, verbose=0, callbacks=[CheckpointAndResume(tmp_path, every_epochs=2, keep=9)])
-    assert [path.name for path in checkpoint_file.files(tmp_path)] == [f"epoch-00000{n}.tfdist" for n in (2, 4, 5)]
+    assert [path.name for path in files(tmp_path)] == [f"epoch-00000{n}.tfdist" for n in (2, 4, 5)]
     with refused(InvalidArgumentError, every_epochs=0):
         CheckpointAndResume(tmp_path, every_epochs=0)
     for keep in (0, 2.0):
@@ -363,9 +361,9 @@ def test_every_epochs_and_wrong_arguments(tmp_path):
         CheckpointAndResume(tmp_path, every_steps=0)
 
 
-def test_the_folder_must_be_local():
-    with refused(InvalidArgumentError, directory="gs://bucket/run"):
-        CheckpointAndResume("gs://bucket/run")
+def test_the_folder_must_be_local_or_a_bucket():
+    with refused(InvalidArgumentError, directory="ftp://bucket/run"):
+        CheckpointAndResume("ftp://bucket/run")
     assert CheckpointAndResume("~/run").directory == pathlib.Path.home() / "run"
 
 
@@ -399,12 +397,12 @@ def test_on_ranks():
         total = strategy.extended.group.all_gather_stacked(parts.optimizer.slot("residual", kernel).numpy()).sum(0)
         folder = shared_folder(strategy, "dgc-parts")
         if strategy.is_chief:
-            path, checkpoint = checkpoint_file.newest(folder)
+            about, arrays = load(folder)
             arrays = {
                 name: np.concatenate([rows, rows[:1] * 0 + 1.0]) if name.startswith("own") else rows
-                for name, rows in checkpoint.arrays.items()
+                for name, rows in arrays.items()
             }
-            path.write_bytes(checkpoint_file.pack(Checkpoint(checkpoint.about, arrays)))
+            save(folder, about, arrays)
         again, _ = run(folder, 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
         resumed = strategy.extended.group.all_gather_stacked(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
         np.testing.assert_allclose(resumed.sum(0), total + 1.0, rtol=1e-6)

@@ -13,10 +13,11 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.state.stored import at_epoch, load, save
 from tests.training import some_data
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError
-from tfdist.state.checkpoint_file import Checkpoint, pack, unpack
+from tfdist.state.checkpoint_file import unpack
 from tfdist.state.training_state import with_dtype
 
 DTYPES = ["bfloat16", "float8_e4m3fn", "float8_e5m2"]
@@ -29,13 +30,14 @@ def values(dtype):
 def as_1_0_0_wrote(array):
     buffer = io.BytesIO()
     np.savez(buffer, v0=array, __about__=np.frombuffer(json.dumps({"format": 3}).encode(), np.uint8))
-    return unpack(buffer.getvalue()).arrays["v0"]
+    return unpack(buffer.getvalue())["v0"]
 
 
 @pytest.mark.parametrize("dtype", [*DTYPES, "int4"])
-def test_a_file_keeps_the_dtype(dtype):
+def test_a_file_keeps_the_dtype(dtype, tmp_path):
     arrays = {"matrix": values(dtype).T, "scalar": values(dtype)[0, :1].reshape(())}
-    read = unpack(pack(Checkpoint({}, arrays))).arrays
+    save(tmp_path, at_epoch(1), arrays)
+    _, read = load(tmp_path)
     for name, array in arrays.items():
         assert (read[name].dtype, read[name].shape, read[name].tobytes()) == (array.dtype, array.shape, array.tobytes())
 
@@ -55,7 +57,7 @@ def test_bytes_are_never_taken_for_another_dtype():
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "tensorflow"))
 def test_bfloat16_training_resumes_exactly():
-    """A sharded optimizer's state travels between ranks to be saved."""
+    """Each rank writes its part of a sharded optimizer's state."""
     strategy = tfdist.HierarchicalStrategy(shard_optimizer=True)
 
     def train(epochs, callbacks):

@@ -14,6 +14,7 @@ from tests.compat import cases
 from tests.compat.releases import archive, RELEASES, unpack
 from tests.harness import Layout, on_ranks
 from tfdist.errors import CheckpointError
+from tfdist.state.checkpoint_file import FORMAT
 
 # Processors round differently; state that is lost changes weights by 1e-3 and more.
 TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}
@@ -65,6 +66,8 @@ def test_checkpoints_of_two_ranks_resume():
     for release in RELEASES:
         for name in (name for name, case in cases.TRAININGS.items() if case.ranks == 2):
             assert_resumes(release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}"))
+    for number in range(4, FORMAT + 1):
+        assert_resumes(f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}"))
 
 
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):

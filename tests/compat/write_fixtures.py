@@ -12,6 +12,10 @@ It needs mpirun. Each run writes fixtures/VERSION-kerasN.zip:
     checkpoints/NAME.json    the outcome when the release itself resumes it
     api.json             the public names, with their parameters (Keras 3 only)
     network.json         what `tfdist plan --save-network` has measured (Keras 3 only)
+
+A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with a training whose ranks have shards:
+
+    mpirun -np 2 python tests/compat/write_fixtures.py --format EMPTY_FOLDER
 """
 
 import importlib.metadata
@@ -28,7 +32,7 @@ FIXTURES = pathlib.Path(__file__).resolve().parent / "fixtures"
 KERAS = importlib.metadata.version("keras").partition(".")[0]
 
 
-def write_checkpoints(out, ranks):
+def write_checkpoints(out, ranks, only=None):
     import cases
     import tensorflow as tf
 
@@ -36,7 +40,7 @@ def write_checkpoints(out, ranks):
 
     shared = tfdist.HierarchicalStrategy()
     for name, case in cases.TRAININGS.items():
-        if case.ranks != ranks:
+        if case.ranks != ranks or only not in (None, name):
             continue
         strategy, folder = tf.distribute.get_strategy() if name == "pipeline" else shared, out / "checkpoints" / name
         outcome = cases.train(name, strategy, folder, interrupt=True)
@@ -50,6 +54,14 @@ def write_checkpoints(out, ranks):
         if shared.is_chief:
             shutil.rmtree(folder / "report", ignore_errors=True)
             folder.with_suffix(".json").write_text(json.dumps(outcome))
+    return shared.is_chief
+
+
+def write_format(out):
+    from tfdist.state.checkpoint_file import FORMAT
+
+    if write_checkpoints(out, 2, only="dgc"):
+        shutil.make_archive(str(FIXTURES / "formats" / f"{FORMAT}-keras{KERAS}"), "zip", out)
 
 
 def write_models(out):
@@ -99,7 +111,9 @@ def main(checkout):
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 2:
+    if sys.argv[1] == "--format":
+        write_format(pathlib.Path(sys.argv[2]) / "out")
+    elif len(sys.argv) == 2:
         main(pathlib.Path(sys.argv[1]).resolve())
     else:
         write_in_release(pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), int(sys.argv[3]))

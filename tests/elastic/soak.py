@@ -209,7 +209,7 @@ class Job:
         """What is not as if it had been left alone."""
         import numpy as np
 
-        from tfdist.state.checkpoint_file import newest
+        from tests.state.stored import load
 
         weights = [np.load(file) for file in self.folder.glob("weights*.npz")]
         lines = list(csv.DictReader(open(self.folder / "log.csv")))
@@ -218,7 +218,7 @@ class Job:
             difference = max(abs(each[name] - theirs).max() for name, theirs in zip(each.files, expected, strict=True))
             found += [f"weights differ by {difference:.1e}"] if difference > 1e-5 else []
         found += [] if [int(line["epoch"]) for line in lines] == list(range(EPOCHS)) else [f"log.csv has {len(lines)} epochs"]
-        found += [] if newest(self.folder / "checkpoints") else ["no checkpoint"]
+        found += [] if load(self.folder / "checkpoints") else ["no checkpoint"]
         return found + ([] if self.process.returncode == 0 else [f"exit code {self.process.returncode}"])
 
 

@@ -6,6 +6,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.step.runner import runner_of
 
 
@@ -22,6 +23,10 @@ class Counter:
 
     def load_state_dict(self, model, state):
         self.count = int(state.get(self.key, 0))
+
+
+def stored(state):
+    return Checkpoint({}, {name: shard.flat().reshape(shard.shape) for name, shard in state.items()})
 
 
 @pytest.fixture
@@ -51,14 +56,14 @@ def test_the_keys_of_providers_are_saved_and_loaded(store, model):
     state = store.state_dict(model)
     assert state.keys() - before == {"first count", "second count"}
     first.count = second.count = -1
-    store.load_state_dict(model, state)
+    store.load_state_dict(model, stored(state))
     assert (first.count, second.count) == (3, 5)
 
 
 def test_a_provider_loads_a_state_that_was_saved_without_it(store, model):
     state, counter = store.state_dict(model), Counter("count", 3)
     store.register("counter", counter)
-    store.load_state_dict(model, state)
+    store.load_state_dict(model, stored(state))
     assert counter.count == 0
 
 
@@ -66,7 +71,7 @@ def test_weights_and_random_generators_are_saved_and_loaded(store, model):
     weights, state = model.get_weights(), store.state_dict(model)
     drawn = np.random.random()
     model.set_weights([weight + 1 for weight in weights])
-    store.load_state_dict(model, state)
+    store.load_state_dict(model, stored(state))
     np.testing.assert_equal(model.get_weights(), weights)
     assert np.random.random() == drawn
 

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import os
 import tempfile
 from collections.abc import Callable
 
 import tensorflow as tf
-from tensorflow.python.checkpoint import checkpoint
+from tensorflow.python.checkpoint import checkpoint, checkpoint_management
 
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import is_ours
+from tfdist.state.storage import sync
 from tfdist.step.runner import runner_of
 
+_log = logging.getLogger(__name__)
+_PRIVATE_SCHEMES = ("ram://", "file://")  # of one process or host
+_controls: list[ControlPlane] = []  # of the job; process-wide, since a `tf.train.Checkpoint` knows no strategy
 _WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
 _KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
 _KERAS_2_WRITERS = {"saving.legacy.hdf5_format": ["save_model_to_hdf5"], "saving.legacy.save": ["save_weights"]}
@@ -55,18 +61,48 @@ def patch_downloads(patch: Patch) -> None:
     patch.set(module, name, extract_archive)
 
 
+def coordinate_checkpoint_saving(control: ControlPlane) -> None:
+    """Makes `tf.train.Checkpoint` safe to call on all ranks of a job."""
+    _controls[:] = [control]
+    patch_checkpoint_saving()
+
+
 @patch("`tf.train.Checkpoint` writes on all ranks; in a shared folder, each would move the others' unfinished files.")
 def patch_checkpoint_saving(patch: Patch) -> None:
-    """Saves checkpoints atomically, also those of `CheckpointManager`."""
+    """Saves checkpoints atomically, also those of `CheckpointManager`; to a URL, only rank 0 writes."""
     save = checkpoint.TrackableSaver.save
 
     def save_atomically(self: checkpoint.TrackableSaver, file_prefix: object, *args: object, **kwargs: object) -> tf.Tensor:
+        if _is_left_to_chief(file_prefix):
+            _warn_of_skipping()
+            return tf.constant(str(file_prefix))
         if not is_local(file_prefix) or not tf.executing_eagerly():
             return save(self, file_prefix, *args, **kwargs)
         write_and_move(str(file_prefix), lambda path: save(self, path, *args, **kwargs))
         return tf.constant(str(file_prefix))
 
     patch.set(checkpoint.TrackableSaver, "save", save_atomically)
+    # Another rank would name a checkpoint as the latest, and delete the previous one, before rank 0 has written it.
+    for name in ("update_checkpoint_state_internal", "_delete_file_if_exists"):
+        patch.set(checkpoint_management, name, _on_chief(getattr(checkpoint_management, name)))
+
+
+def _on_chief(change: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(change)
+    def change_on_chief(*args: object, **kwargs: object) -> None:
+        if not _is_left_to_chief(args[0] if args else kwargs.get("save_dir")):
+            change(*args, **kwargs)
+
+    return change_on_chief
+
+
+def _is_left_to_chief(path: object) -> bool:
+    return is_remote(path) and any(control.rank for control in _controls)
+
+
+@functools.cache
+def _warn_of_skipping() -> None:
+    _log.warning("Only rank 0 writes TensorFlow checkpoints to a URL; this rank skips them. Save under `if strategy.is_chief`.")
 
 
 def _move_into(source: str, target: str) -> None:
@@ -105,6 +141,11 @@ def is_local(path: object) -> bool:
     return isinstance(path, str | os.PathLike) and "://" not in str(path)
 
 
+def is_remote(path: object) -> bool:
+    """Whether a path is a URL that names the same file on all hosts."""
+    return isinstance(path, str | os.PathLike) and not is_local(path) and not str(path).startswith(_PRIVATE_SCHEMES)
+
+
 def write_and_move(path: str, write: Callable[[str], object]) -> object:
     """Calls `write` with a temporary path, then moves its files to `path` and to names with that prefix."""
     folder, base = os.path.split(path)
@@ -113,5 +154,7 @@ def write_and_move(path: str, write: Callable[[str], object]) -> object:
         result = write(os.path.join(temporary, base))
         # The index, which refers to the other files, comes last.
         for name in sorted(os.listdir(temporary), key=lambda name: name in (base, f"{base}.index")):
+            sync(os.path.join(temporary, name))
             os.replace(os.path.join(temporary, name), os.path.join(folder, name))
+    sync(folder or os.curdir)
     return result

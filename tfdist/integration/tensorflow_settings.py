@@ -19,7 +19,7 @@ from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.coordinator import Coordinator
 from tfdist.integration.random_seeds import patch_op_seeds
-from tfdist.integration.saving import patch_checkpoint_saving
+from tfdist.integration.saving import coordinate_checkpoint_saving
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
@@ -47,7 +47,7 @@ def synchronize_process_settings(world: World, control: ControlPlane, coordinato
         patch_op_seeds()
         patch_onednn_ops()
     if world.has_peers:
-        patch_checkpoint_saving()
+        coordinate_checkpoint_saving(control)
         _share_seed(coordinator.gather("share a seed", secrets.randbits(31))[0])
         # A script may split its data at random: each rank would train on samples that another one validates on.
         set_random_state(control.broadcast_array(random_state()))

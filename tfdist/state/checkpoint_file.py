@@ -1,64 +1,188 @@
-"""Checkpoint files: written atomically, and verified by checksums when read."""
+"""The files of a checkpoint: their names and their format, which docs/guides/checkpointing.md describes."""
 
+from __future__ import annotations
+
+import contextlib
 import io
 import json
-import logging
-import os
-import pathlib
 import re
 import zipfile
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any, BinaryIO, NamedTuple, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from tfdist.errors import CheckpointError
 from tfdist.state.position import TrainingPosition
-from tfdist.state.training_state import is_extension_dtype
+from tfdist.state.storage import Storage, StorageError
 
-_log = logging.getLogger(__name__)
-FORMAT = 3
-READABLE_FORMATS = (2, FORMAT)
+FORMAT = 4
+READABLE_FORMATS = (2, 3, FORMAT)
+BLOCK_BYTES = 2**21
+About: TypeAlias = dict[str, Any]
+"""JSON metadata: the format, the training position, the model's signature, callback states, and where each array is."""
+_ABOUT = "__about__.npy"  # as in earlier formats, so that their readers say that this one is newer
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
-_PATTERN = re.compile(r"epoch-(\d{6,})(?:-step-(\d{8,}))?\.tfdist")
+_STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"
 
 
-class Checkpoint(NamedTuple):
-    """The contents of a checkpoint file."""
+class Shard(NamedTuple):
+    """The part of an array that this rank holds. The spans of all ranks cover the array, and are equal or disjoint."""
 
-    about: dict[str, Any]  # JSON metadata: the format, the training position, the model's signature, callback states
-    arrays: dict[str, np.ndarray]
+    values: npt.ArrayLike  # in any shape; a tensor is copied only by the rank that writes it
+    shape: tuple[int, ...]  # of the whole
+    span: range  # of the flattened whole
+    must_be_finite: bool = False
+
+    @classmethod
+    def whole(cls, values: np.ndarray) -> Shard:
+        """An array that all ranks have."""
+        return cls(values, tuple(values.shape), range(int(np.prod(values.shape))))
+
+    @classmethod
+    def row(cls, values: np.ndarray, rank: int, size: int) -> Shard:
+        """An array that differs by rank, which is stored stacked by rank."""
+        count = int(np.prod(values.shape))
+        return cls(values, (size, *values.shape), range(rank * count, (rank + 1) * count))
+
+    def flat(self) -> np.ndarray:
+        """The values on the host, without a copy if they are there."""
+        values = np.asarray(self.values).reshape(-1)[: len(self.span)]
+        return values.astype(bytes) if values.dtype == object else values
+
+
+class Block(NamedTuple):
+    """Consecutive elements of an array: one member of an archive, with a checksum of its own."""
+
+    array: str
+    span: range
+    rank: int  # whose file holds it
+    size: int  # in bytes
 
     @property
-    def position(self) -> TrainingPosition:
-        """The training position to resume from."""
-        return TrainingPosition(**self.about["place"])
+    def member(self) -> str:
+        return f"{self.array}/{self.span.start}"
 
 
-def pack(checkpoint: Checkpoint) -> bytes:
-    """Serializes a checkpoint, with checksums.
-
-    Example:
-        >>> unpack(pack(Checkpoint({"epoch": 3}, {"w": np.ones(2)}))).about
-        {'epoch': 3}
-    """
-    buffer = io.BytesIO()
-    dtypes = {name: array.dtype.name for name, array in checkpoint.arrays.items() if is_extension_dtype(array.dtype)}
-    arrays = {name: array.view(f"V{array.itemsize}") if name in dtypes else array for name, array in checkpoint.arrays.items()}
-    about = np.frombuffer(json.dumps({**checkpoint.about, "dtypes": dtypes}).encode(), np.uint8)
-    np.savez(buffer, **{**arrays, "__about__": about})  # type: ignore[arg-type]
-    return buffer.getvalue()
+def blocks(about: About, names: Iterable[str] | None = None) -> Iterator[Block]:
+    """The blocks of some arrays, or of all."""
+    for name in about["arrays"] if names is None else names:
+        entry = about["arrays"][name]
+        itemsize = np.dtype(entry["dtype"]).itemsize
+        length = max(1, about["block_bytes"] // itemsize)
+        for start, stop, rank in entry["shards"]:
+            spans = (range(first, min(first + length, stop)) for first in range(start, stop, length))
+            yield from (Block(name, span, rank, len(span) * itemsize) for span in spans)
 
 
-def unpack(data: bytes) -> Checkpoint:
-    """Deserializes a checkpoint; a `CheckpointError` if it is truncated or corrupt."""
+def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
+    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's type codes cannot name those."""
+    return dtype.isbuiltin == 2
+
+
+def file_name(about: About, rank: int = 0) -> str:
+    """The name of a rank's file. That of rank 0 is written last, and commits the checkpoint."""
+    epoch, step, *_ = TrainingPosition(**about["place"])
+    stem = f"epoch-{epoch:06d}-step-{step:08d}" if step else f"epoch-{epoch:06d}"
+    return f"{stem}.{about['id']}.{rank}.shard" if rank else f"{stem}.tfdist"
+
+
+def committed(names: Iterable[str]) -> list[str]:
+    """The checkpoints among the files of a folder, the newest last."""
+    found = [match for name in names if (match := re.fullmatch(rf"{_STEM}\.tfdist", name))]
+    return [match[0] for match in sorted(found, key=lambda match: (int(match[1]), int(match[2] or 0)))]
+
+
+def leftovers(names: Iterable[str], kept: Iterable[str]) -> list[str]:
+    """Our temporary files, and the shards that belong to none of the `kept` checkpoints."""
+    stems = {name.partition(".")[0] for name in kept}
+    ours = [name for name in names if re.fullmatch(rf"\.?{_STEM}(\..+)?\.(tmp|shard)", name)]
+    return [name for name in ours if name.endswith(".tmp") or name.partition(".")[0] not in stems]
+
+
+def write_archive(file: BinaryIO, contents: Iterable[tuple[Block, np.ndarray]], about: str = "") -> None:
+    """Streams blocks into a file, followed by the metadata if there is any."""
+    with zipfile.ZipFile(file, "w") as archive:
+        for block, values in contents:
+            archive.writestr(zipfile.ZipInfo(block.member), values.view(np.uint8).data)
+        if about:
+            np.save(buffer := io.BytesIO(), np.frombuffer(about.encode(), np.uint8))
+            archive.writestr(zipfile.ZipInfo(_ABOUT), buffer.getvalue())
+
+
+class Archives:
+    """Reads the files of one checkpoint. Raises `StorageError`, or another `CheckpointError` if they are damaged."""
+
+    def __init__(self, storage: Storage, name: str) -> None:
+        self._storage, self._sizes, self._name = storage, storage.sizes(), name
+        self._open: dict[str, zipfile.ZipFile] = {}
+        self.about: About = {}
+        with _reporting_damage():
+            self.about = json.loads(_read_array(self._archive(0).read(_ABOUT)).tobytes())
+
+    def has_all_files(self) -> bool:
+        return all(file_name(self.about, rank) in self._sizes for rank in {block.rank for block in blocks(self.about)} - {0})
+
+    def read(self, block: Block) -> np.ndarray:
+        """The bytes of a block, verified by its checksum."""
+        with _reporting_damage():
+            return np.frombuffer(self._archive(block.rank).read(block.member), np.uint8).reshape(block.size)
+
+    def read_whole(self) -> bytes:
+        return self._storage.read(self._name, 0, self._sizes[self._name])
+
+    def _archive(self, rank: int) -> zipfile.ZipFile:
+        name = file_name(self.about, rank) if rank else self._name
+        if name not in self._sizes:
+            raise FileNotFoundError(f"{name} is missing")
+        if name not in self._open:
+            self._open[name] = zipfile.ZipFile(io.BufferedReader(_Ranges(self._storage, name, self._sizes[name]), 2**18))
+        return self._open[name]
+
+
+class _Ranges(io.RawIOBase):
+    """A stored file, of which only the bytes that are read are fetched."""
+
+    def __init__(self, storage: Storage, name: str, size: int) -> None:
+        self._storage, self._name, self._size, self._offset = storage, name, size, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._offset = max(0, offset + (0, self._offset, self._size)[whence])
+        return self._offset
+
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
+        stop = min(self._size, self._offset + len(buffer))
+        data = self._storage.read(self._name, self._offset, stop) if stop > self._offset else b""
+        buffer[: len(data)] = data
+        self._offset += len(data)
+        return len(data)
+
+
+@contextlib.contextmanager
+def _reporting_damage() -> Iterator[None]:
     try:
-        with zipfile.ZipFile(io.BytesIO(data)) as file:
-            arrays = {name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()}
-        about = json.loads(arrays.pop("__about__").tobytes().decode())
-    except (zipfile.BadZipFile, EOFError, KeyError, OSError, ValueError) as error:
+        yield
+    except (StorageError, MemoryError):
+        raise
+    except Exception as error:  # zipfile raises many kinds, depending on the field that is wrong
+        if isinstance(error.__context__, StorageError) and "not a zip file" in str(error):  # its answer to a failed first read
+            raise error.__context__ from None
         raise CheckpointError("The checkpoint is truncated or corrupt.", cause=str(error)) from error
-    arrays |= {name: arrays[name].view(dtype) for name, dtype in about.pop("dtypes", {}).items()}
-    return Checkpoint(about, arrays)
+
+
+def unpack(data: bytes) -> dict[str, np.ndarray]:
+    """The arrays of a file of format 2 or 3, which is a NumPy archive."""
+    with _reporting_damage(), zipfile.ZipFile(io.BytesIO(data)) as file:
+        arrays = {name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()}
+        about = json.loads(arrays.pop("__about__").tobytes())
+    return arrays | {name: arrays[name].view(dtype) for name, dtype in about.get("dtypes", {}).items()}
 
 
 def _read_array(data: bytes) -> np.ndarray:
@@ -66,42 +190,3 @@ def _read_array(data: bytes) -> np.ndarray:
     if data.startswith(b"{'descr': '<f1'", _NPY_PREFIX_BYTES):
         data = data.replace(b"<f1", b"|V1", 1)
     return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
-
-
-def write(folder: pathlib.Path, checkpoint: Checkpoint, keep: int) -> None:
-    """Writes a checkpoint atomically, and removes the oldest ones until `keep` remain."""
-    folder.mkdir(parents=True, exist_ok=True)
-    epoch, step, *_ = checkpoint.position
-    path = folder / (f"epoch-{epoch:06d}-step-{step:08d}.tfdist" if step else f"epoch-{epoch:06d}.tfdist")
-    temporary = path.with_suffix(".tmp")
-    with open(temporary, "wb") as file:
-        file.write(pack(checkpoint))
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, path)
-    for old in files(folder)[:-keep]:
-        old.unlink()
-
-
-def files(folder: pathlib.Path) -> list[pathlib.Path]:
-    """The checkpoints in a folder, the newest last."""
-    found = [(match, path) for path in folder.glob("*.tfdist") if (match := _PATTERN.fullmatch(path.name))]
-    return [path for _, path in sorted(found, key=lambda pair: (int(pair[0][1]), int(pair[0][2] or 0)))]
-
-
-def newest(folder: pathlib.Path) -> tuple[pathlib.Path, Checkpoint] | None:
-    """The newest intact checkpoint, or None if the folder has no checkpoints; logs a warning for each damaged one."""
-    damaged = []
-    for path in reversed(files(folder)):
-        try:
-            return path, unpack(path.read_bytes())
-        except ValueError as error:
-            _log.warning("%s is damaged, so the previous one is used. %s", path, error)
-            damaged.append(path.name)
-    if damaged:
-        raise CheckpointError(
-            "All checkpoints are damaged, and none is overwritten; use another folder to start over.",
-            directory=str(folder),
-            damaged=damaged,
-        )
-    return None

@@ -1,5 +1,6 @@
 """Whether a checkpoint fits a model, and its upgrade from an earlier format.
 
+Formats 3 and 4 hold the same arrays, and differ in how they store them.
 Format 2, which 0.1.0 wrote, differs from format 3 in three ways: names in the signature still have Keras's counters, only the
 optimizer that the model was compiled with is saved, and some optimizers had fewer state variables.
 """
@@ -9,7 +10,7 @@ from __future__ import annotations
 import logging
 import pathlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -19,19 +20,20 @@ from tfdist._compat.optimizers.slots import added_slots
 from tfdist._compat.variables import extra_optimizers
 from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
-from tfdist.state.checkpoint_file import Checkpoint, FORMAT, READABLE_FORMATS
+from tfdist.state.checkpoint_file import FORMAT, READABLE_FORMATS
+from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.placement import saved_by
 from tfdist.state.training_state import build_optimizer, signature, training_variables, variables_of_optimizer
 
 _log = logging.getLogger(__name__)
 
 
-def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -> Checkpoint:
+def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | str) -> Checkpoint:
     """Upgrades a checkpoint to the current format; a `CheckpointError` if this model cannot resume from it."""
     about = checkpoint.about
     if about.get("format") not in READABLE_FORMATS:
         raise CheckpointError(
-            f"These checkpoints were written by another version of tfdist; this one reads {FORMAT} and {READABLE_FORMATS[0]}.",
+            f"These checkpoints are of another version of tfdist; this one reads formats {READABLE_FORMATS[0]} to {FORMAT}.",
             directory=str(directory),
             format=about.get("format"),
         )
@@ -41,7 +43,7 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -
             directory=str(directory),
             model=type(model).__name__,
         )
-    is_current = about["format"] == FORMAT
+    is_current = about["format"] > 2
     saved, own = about["model"] if is_current else _upgrade_signature(about["model"], model), signature(model)
     if saved != own:
         differences = (f"{first} in the file, {second} here" for first, second in zip(saved, own, strict=False) if first != second)
@@ -54,7 +56,7 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path) -
         return checkpoint
     if extra_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
         _log.warning("%s is of tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
-    return Checkpoint(about, _upgrade_arrays(checkpoint.arrays, model))
+    return _upgrade_arrays(checkpoint, model)
 
 
 def _upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
@@ -64,23 +66,23 @@ def _upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
     return [*classes, *others, *(re.sub(r"_\d+", "", entry) for entry in saved if " " in entry)]
 
 
-def _upgrade_arrays(saved: Mapping[str, np.ndarray], model: keras.Model) -> dict[str, np.ndarray]:
+def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     """The arrays as format 3 numbers them, for a model whose signature is that of the file; builds the model's optimizer."""
     with model.distribute_strategy.scope():
         for each in nested(model.optimizer):
             build_optimizer(model, each)
-    others, added = extra_optimizers(model), added_slots(model.optimizer)
+    saved, others, added = checkpoint.arrays, extra_optimizers(model), added_slots(model.optimizer)
     unsaved = {id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)}
     arrays = {name: saved[name] for name in ("random", "metrics") if name in saved}
     # Without weights to be built with, the other optimizers are built by their first step, as they were in 0.1.0.
     arrays |= {f"trained{number}": np.zeros(0, int) for number in range(1, len(others) + 1)}
-    position = 0
+    position, skipped = 0, []
     for index, variable in enumerate(training_variables(model)):
         if id(variable) in added:
             arrays[f"v{index}"] = np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
         elif id(variable) in unsaved:
-            arrays[f"v{index}"] = np.asarray(variable.numpy())
+            skipped.append(index)
         else:
             name, placement = saved_by(saved.keys(), position)
             arrays[f"{placement.key}{index}"], position = saved[name], position + 1
-    return arrays
+    return Checkpoint({**checkpoint.about, "unsaved": skipped}, arrays)

@@ -12,7 +12,10 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.state.checkpoint_file import Shard
 from tfdist.state.placement import PARTIAL, REPLICATED
+
+RESIDUAL_PREFIX = f"kept {PARTIAL.key} "
 
 
 class CompressionState:
@@ -32,17 +35,17 @@ class CompressionState:
             return self._by_model.setdefault(call.model, ReducerState())
         return self._default if variable is None else vars(variable).setdefault("tfdist_reducer_state", ReducerState())
 
-    def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        """Arrays by name; residuals are stacked by rank. All ranks must call it."""
-        variables = self._by_model.setdefault(model, ReducerState()).variables
-        found = {name: (PARTIAL if is_residual else REPLICATED, value) for name, (value, is_residual) in variables.items()}
-        return {f"kept {kind.key} {name}": kind.save(value, self._group) for name, (kind, value) in found.items()}
+    def state_dict(self, model: keras.Model) -> dict[str, Shard]:
+        """Arrays by name; residuals are stacked by rank."""
+        state = {}
+        for name, (variable, is_residual) in self._by_model.setdefault(model, ReducerState()).variables.items():
+            if is_residual:
+                state[RESIDUAL_PREFIX + name] = Shard.row(PARTIAL.read_local(variable), self._group.rank, self._group.size)
+            else:
+                state[f"kept {REPLICATED.key} {name}"] = Shard.whole(REPLICATED.read_local(variable))
+        return state
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
-        """Loads what `state_dict` returned, on any number of ranks."""
-        values = {}
-        for key in (key for key in state if key.startswith("kept ")):
-            _, kind, name = key.split(" ", 2)
-            saved = state[key]
-            values[name] = saved[self._group.rank :: self._group.size].sum(0).astype(saved.dtype) if kind == PARTIAL.key else saved
+        """Loads them; the store has summed this rank's share of the residuals."""
+        values = {key.split(" ", 2)[2]: saved for key, saved in state.items() if key.startswith("kept ")}
         self._by_model.setdefault(model, ReducerState()).restore(values)

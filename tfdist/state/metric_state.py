@@ -15,17 +15,17 @@ def metric_state(model: keras.Model, group: ProcessGroup) -> np.ndarray:
     return group.all_gather_stacked(_values(model))
 
 
-def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup) -> None:
+def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup, *, adds: bool = False) -> None:
     """Loads what `metric_state` returned.
 
-    Keras 2 creates metrics in the first step, so there the state is added to that step's, and ignored if other replicas saved it.
+    Keras 2 creates metrics in the first step, so there one `adds` the state to that step's; that of other replicas is ignored.
     """
     values = _values(model)
     if state.shape != (group.size, len(values)):
         if KERAS_3:
             _restore_totals(_variables(model), state)
         return
-    added = values if not KERAS_3 else np.zeros_like(values)
+    added = values if adds else np.zeros_like(values)
     offset = 0
     for variable in _variables(model):
         local, length = copies(variable), int(np.prod(variable.shape))
@@ -35,7 +35,7 @@ def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup) 
         total = total_of(variable)
         if total is not None:
             before = np.sum([state[:, part].sum(0) for part in parts], 0).reshape(variable.shape)
-            now = total.numpy() if not KERAS_3 else 0
+            now = total.numpy() if adds else 0
             total.assign((before + now).astype(variable.dtype.as_numpy_dtype))
         offset += length * len(local)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
@@ -15,12 +16,15 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.serialization import dumps
 from tfdist.errors import RankMismatchError
+from tfdist.state.checkpoint_file import Shard
+from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.compression_state import RESIDUAL_PREFIX
 from tfdist.state.placement import placement_of, REPLICATED
 from tfdist.state.random_states import random_state, set_random_state
-from tfdist.state.training_state import load_variables, save_variables
+from tfdist.state.training_state import load_variables, save_variables, VARIABLE_KEY
 
 StateDict: TypeAlias = dict[str, np.ndarray]
-"""Arrays by the keys that a checkpoint stores them under, the same on all ranks."""
+"""Arrays by the keys that a checkpoint stores them under."""
 Snapshot: TypeAlias = list[tuple[tf.Variable, tf.Tensor]]
 """Each device's copy of some variables, with its value."""
 
@@ -34,8 +38,8 @@ class Stateful(Protocol):
 
     has_local_state: bool
 
-    def state_dict(self, model: keras.Model) -> StateDict:
-        """Its state, under keys that no other provider uses and that never change."""
+    def state_dict(self, model: keras.Model) -> Mapping[str, np.ndarray | Shard]:
+        """Its state, under keys that no other provider uses and that never change; an array must be the same on all ranks."""
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Continues from the state of all providers, which any number of ranks may have saved, with or without this feature."""
@@ -45,7 +49,7 @@ class StateStore:
     """Knows every variable that was created in a strategy's scope, and the features that have state of their own.
 
     ```
-    state_dict, load_state_dict     checkpoints     gathered by each variable's placement, for any number of ranks
+    state_dict, load_state_dict     checkpoints     this rank's shards, by their placement, for any number of ranks
     snapshot, restore               retry, rollback this rank's values, without a copy
     send, receive                   join, catch up  replicated variables, from one rank to the others
     ```
@@ -64,16 +68,29 @@ class StateStore:
         """Remembers a variable for as long as it lives."""
         self._variables[id(variable)] = variable
 
-    def state_dict(self, model: keras.Model) -> StateDict:
+    def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """The variables of a model and its optimizers, each provider's state, and the random generators; all ranks must call it."""
         state = save_variables(model, self._group)
         for key in sorted(self._providers):
-            state |= self._providers[key].state_dict(model)
-        return state | {"random": self._group.all_gather_stacked(random_state())}
+            provided = self._providers[key].state_dict(model)
+            state |= {name: each if isinstance(each, Shard) else Shard.whole(np.asarray(each)) for name, each in provided.items()}
+        return state | {"random": Shard.whole(self._group.all_gather_stacked(random_state()))}
 
-    def load_state_dict(self, model: keras.Model, state: StateDict) -> None:
-        """Continues from what `state_dict` returned, on any number of ranks."""
-        load_variables(model, state, self._group, keeps_local_state=any(each.has_local_state for each in self._providers.values()))
+    def load_state_dict(self, model: keras.Model, checkpoint: Checkpoint) -> StateDict:
+        """Continues from a saved `state_dict`, on any number of ranks and with built optimizers; returns all but the variables."""
+        group, state = self._group, {}
+        load_variables(model, checkpoint, group, keeps_local_state=any(each.has_local_state for each in self._providers.values()))
+        for name, shape in checkpoint.shapes.items():
+            if name.startswith(RESIDUAL_PREFIX):
+                total = checkpoint.sum_rows(name, range(group.rank, shape[0], group.size), range(math.prod(shape[1:])))
+                state[name] = total.astype(checkpoint.dtypes[name], copy=False).reshape(shape[1:])
+            elif not VARIABLE_KEY.fullmatch(name):
+                state[name] = checkpoint.whole(name)
+        self.load_features(model, state)
+        return state
+
+    def load_features(self, model: keras.Model, state: StateDict) -> None:
+        """Continues the providers and random generators from what `load_state_dict` returned."""
         for key in sorted(self._providers):
             self._providers[key].load_state_dict(model, state)
         finalize_layers(model)

@@ -2,57 +2,117 @@
 
 from __future__ import annotations
 
+import functools
+import math
+import re
+
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
+from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import variable_keys
-from tfdist._compat.variables import name_and_shape, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.variables import copies, name_and_shape, optimizer_variables, optimizers_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError, UnsupportedError
-from tfdist.state.placement import Owned, PER_RANK, placement_of, saved_by
+from tfdist.state.checkpoint_file import is_extension_dtype, Shard
+from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.placement import ACCUMULATED, PARTIAL, PER_RANK, Placement, placement_of, REPLICATED, saved_by, set_placement
+
+VARIABLE_KEY = re.compile(r"(v|own|each|pending|last)\d+")
 
 
-def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, np.ndarray]:
-    """Gathers the variables of a model and its built optimizers on all ranks; all must call it.
+def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
+    """This rank's shards of the variables of a model and its built optimizers; all ranks must call it.
 
-    The keys are "v0", "v1" ... for replicated variables, "own3" or "each3" for arrays stacked by rank, and, with several
-    optimizers, "trained0" ... for the weights that each was built with.
+    The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays stacked by rank, "pending3" for each
+    replica's accumulated gradients, and, with several optimizers, "trained0" ... for the weights that each was built with.
     """
     several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
-    arrays = {f"trained{number}": np.array(_trained_by(each, model), int) for number, each in several if hasattr(each, "build")}
-    for index, variable in enumerate(training_variables(model)):
-        placement = placement_of(variable)
-        arrays[f"{placement.key}{index}"] = placement.save(variable, group)
-    return arrays
-
-
-def is_finite(model: keras.Model) -> bool:
-    """Whether all trainable weights and all optimizer state are finite."""
+    state = {f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int)) for n, each in several if hasattr(each, "build")}
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
-    variables = [v for v in training_variables(model) if id(v) not in constant and v.dtype.is_floating]
-    local = [placement_of(variable).read_local(variable) for variable in variables]
-    return all(np.isfinite(values.numpy().astype("float64")).all() for values in local)
+    is_accumulating = batches_of_update(model.optimizer)[0] > 0
+    for index, variable in enumerate(training_variables(model)):
+        placement, is_checked = placement_of(variable), variable.dtype.is_floating and id(variable) not in constant
+        state[f"{placement.key}{index}"] = shard_of(variable, group)._replace(must_be_finite=is_checked)
+        if placement is ACCUMULATED and is_accumulating and len(copies(variable)) == group.world.num_local:
+            pending = np.stack([copy.numpy() for copy in copies(variable)])
+            state[f"pending{index}"] = Shard(pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group))
+    return state
 
 
-def load_variables(model: keras.Model, arrays: dict[str, np.ndarray], group: ProcessGroup, *, keeps_local_state: bool) -> None:
-    """Loads what `save_variables` returned, on any number of ranks."""
-    with model.distribute_strategy.scope():
-        for number, optimizer in enumerate(optimizers_of(model)):
-            indices = arrays.get(f"trained{number}")
-            weights = list(model.trainable_variables) if indices is None else [model.weights[index] for index in indices]
+def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
+    """What this rank holds of a variable, without a copy."""
+    placement = placement_of(variable)
+    if placement is REPLICATED:
+        is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ  # no single copy has its value
+        return Shard.whole(placement.save(variable, group) if is_aggregated else placement.read_local(variable))
+    if placement in (PARTIAL, PER_RANK):
+        return Shard.row(placement.read_local(variable), group.rank, group.size)
+    return Shard(placement.read_local(variable), tuple(variable.shape), placement.local_range(variable))
+
+
+def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
+    """Builds each optimizer with the weights that it had when it was saved."""
+    for number, optimizer in enumerate(optimizers_of(model)):
+        name, weights = f"trained{number}", model.weights
+        weights = [weights[i] for i in checkpoint.whole(name)] if name in checkpoint.shapes else list(model.trainable_variables)
+        with model.distribute_strategy.scope():
             for each in nested(optimizer) if weights else ():  # Keras 2's loss scale does not build the one inside it
                 build(each, weights)
+
+
+def load_variables(model: keras.Model, checkpoint: Checkpoint, group: ProcessGroup, *, keeps_local_state: bool) -> None:
+    """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable at a time."""
     for index, variable in enumerate(training_variables(model)):
-        name, placement = saved_by(arrays.keys(), index)
-        saved = with_dtype(arrays[name], variable)
-        if placement is PER_RANK and not keeps_local_state:
-            saved = saved.mean(0, keepdims=True)  # from now on ranks exchange in every step
-        now = placement_of(variable)
-        (now if isinstance(now, Owned) else placement).restore(variable, saved, group)
+        if index in checkpoint.about.get("unsaved", ()):
+            continue
+        load_variable(variable, checkpoint, group, *saved_by(checkpoint.shapes, index), keeps_local_state=keeps_local_state)
+        if checkpoint.shapes.get(f"pending{index}", ())[:1] == (group.world.num_replicas,):
+            pending = checkpoint.read(f"pending{index}", _replica_span(variable, group))
+            if placement_of(variable) in (REPLICATED, ACCUMULATED):
+                set_placement([variable], ACCUMULATED)  # or rank 0's would be broadcast before the first step
+                for copy, values in zip(copies(variable), pending.reshape(len(copies(variable)), *variable.shape), strict=True):
+                    copy.assign(values)
+
+
+def load_variable(
+    variable: tf.Variable,
+    checkpoint: Checkpoint,
+    group: ProcessGroup,
+    name: str,
+    saved_as: Placement = REPLICATED,
+    *,
+    keeps_local_state: bool = False,
+) -> None:
+    """Assigns this rank's part of a saved array to a variable."""
+    placement, shape = placement_of(variable), checkpoint.shapes[name][saved_as is not REPLICATED :]
+    if not variable.shape.is_compatible_with(shape):
+        message = "These checkpoints are of another model or optimizer; use another folder, or remove them."
+        raise CheckpointError(message, variable=name_and_shape(variable), saved_shape=shape)
+    span = range(math.prod(shape)) if placement is REPLICATED else placement.local_range(variable)
+    convert = functools.partial(with_dtype, variable=variable)
+    if saved_as is REPLICATED:
+        values = convert(checkpoint.read(name, span))
+    else:
+        rows = range(checkpoint.shapes[name][0])
+        is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == group.size)
+        values = checkpoint.sum_rows(name, rows if is_mean else rows[group.rank :: group.size], span, convert)
+        values = values / len(rows) if is_mean else values
+    values = values.astype(variable.dtype.as_numpy_dtype, copy=False)
+    if placement is REPLICATED:  # whose shape may be dynamic
+        variable.assign(values.reshape(shape))
+    else:
+        placement.write_local(variable, values)
+
+
+def _replica_span(variable: tf.Variable, group: ProcessGroup) -> range:
+    """This rank's elements among the copies of all replicas."""
+    first, count = group.world.first_replica, variable.shape.num_elements()
+    return range(first * count, (first + group.world.num_local) * count)
 
 
 def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
@@ -69,11 +129,6 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
             dtype=dtype.name,
         )
     return saved.view(dtype)
-
-
-def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
-    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's files cannot name those."""
-    return dtype.isbuiltin == 2
 
 
 def signature(model: keras.Model) -> list[str]:

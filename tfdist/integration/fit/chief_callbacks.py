@@ -15,7 +15,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.integration.saving import gathered_optimizer_state
+from tfdist.integration.saving import gathered_optimizer_state, is_remote
 from tfdist.step.components import Recovery
 
 LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}  # the attribute with the path
@@ -36,12 +36,12 @@ class ChiefCallbacks:
 
     Attributes:
         checkpoints: The fingerprint of the paths of this rank's ModelCheckpoints.
-        is_written: For each rank, whether a lower rank of its host writes the same checkpoints.
+        shares_checkpoints: Whether any two ranks have the same paths.
     """
 
     def __init__(self, recovery: Recovery, group: ProcessGroup, checkpoints: int) -> None:
         self._recovery, self._group, self.checkpoints = recovery, group, checkpoints
-        self.is_written: list[bool] = []
+        self.shares_checkpoints = self._is_written_on_host = self._is_written_in_job = False
         self._standbys: list[_StandbyCallback | StandbySaver] = []
         self._logs: list[int] = []
         self._standby_loggers: list[tuple[int, _StandbyCallback]] = []
@@ -76,19 +76,25 @@ class ChiefCallbacks:
         padded = np.array(self._logs + [-1] * (most - len(self._logs)), np.int64)
         return set(all_gather(padded).reshape(-1, most)[:rank].ravel().tolist())
 
-    def standby_saver(self, model: keras.Model) -> StandbySaver:
-        """A stand-in for a model that another rank of this host saves, now or after a reconfiguration."""
-        self._standbys.append(saver := StandbySaver(model, self._is_writer, self._num_committed))
+    def standby_saver(self, model: keras.Model, path: object) -> StandbySaver:
+        """A stand-in for a model that another rank saves to a path, now or after a reconfiguration."""
+        self._standbys.append(saver := StandbySaver(model, lambda: self._is_writer(path), self._num_committed))
         return saver
 
-    def _is_writer(self) -> bool:
+    def _is_writer(self, path: object) -> bool:
         self._recovery.exit_if_evicted()  # after a slow callback, its model may be stale
-        return not self.is_written[self._group.rank]
+        return not self.is_written(path)
+
+    def is_written(self, path: object) -> bool:
+        """Whether a lower rank writes this checkpoint: one of this host, or any for a URL."""
+        return self._is_written_in_job if is_remote(path) else self._is_written_on_host
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
-        """Computes `is_written` from each rank's `checkpoints`."""
-        keys = list(zip(self._group.active_world.topology.hosts, numbers, strict=True))
-        self.is_written = [key[1] >= 0 and key in keys[:rank] for rank, key in enumerate(keys)]
+        """Learns each rank's `checkpoints`."""
+        hosts, rank = self._group.active_world.topology.hosts, self._group.rank
+        lower = [hosts[other] for other in range(rank) if numbers[other] == numbers[rank]]
+        self._is_written_in_job, self._is_written_on_host = bool(lower), hosts[rank] in lower
+        self.shares_checkpoints = any(number >= 0 and number in numbers[:other] for other, number in enumerate(numbers))
 
     def _take_over(self, control: ControlPlane) -> None:
         table = control.all_gather_array(np.array([[self.checkpoints, len(self._logs)]]))

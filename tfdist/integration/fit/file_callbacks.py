@@ -20,11 +20,22 @@ _CHECKPOINT, _BACKUP = keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAn
 
 @contextlib.contextmanager
 def file_callbacks_once(call: Call) -> Iterator[None]:
+    """Gives each file of a `fit` one writer, and lets background writes finish: after an error, Keras calls no callback."""
+    try:
+        with _assigning_writers(call):
+            yield
+    finally:
+        for callback in getattr(call.callbacks, "callbacks", ()) if call.method == "fit" else ():
+            getattr(callback, "on_fit_exit", lambda: None)()
+
+
+@contextlib.contextmanager
+def _assigning_writers(call: Call) -> Iterator[None]:
     """Replaces the callbacks of a `fit`, so that each file has one writer.
 
     ```
     CSVLogger, TensorBoard    the lowest rank with that path: rank 0 if all have the same, each rank if it has its own
-    ModelCheckpoint           the first rank of each host; all wait for the file, since a script may read it afterwards
+    ModelCheckpoint           the first rank of each host, or of all for a URL; all wait for the file, which a script may read
     BackupAndRestore          rank 0, which broadcasts what it has restored
     TrainingReport            rank 0; `is_on_all_ranks` tells each whether it can gather the others' numbers
     ```
@@ -51,12 +62,13 @@ def file_callbacks_once(call: Call) -> Iterator[None]:
     call.arguments["callbacks"] = _with_backup(callbacks, backups, table[:, 1], group) if table[:, 1].any() else callbacks
     chief.compare_checkpoints(table[:, 0].tolist())
     with contextlib.ExitStack() as stack:
-        for checkpoint in checkpoints if KERAS_3 and (chief.is_written[group.rank] or group.active_world.is_elastic) else []:
-            stack.enter_context(_saving_by(checkpoint, call.model, chief.standby_saver(call.model)))
+        for checkpoint in checkpoints if KERAS_3 else []:
+            if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:
+                stack.enter_context(_saving_by(checkpoint, call.model, chief.standby_saver(call.model, checkpoint.filepath)))
         for board in [each for each in callbacks if type(each) is keras.callbacks.TensorBoard and not KERAS_3]:
             stack.enter_context(_writing_in_place(board))
         yield
-    if any(chief.is_written) or group.active_world.is_elastic:  # losing a rank changes the writer
+    if chief.shares_checkpoints or group.active_world.is_elastic:  # losing a rank changes the writer
         group.barrier(lambda: "end fit")
 
 

@@ -1,0 +1,126 @@
+"""Resumes the running `fit` from a checkpoint."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+import weakref
+from collections.abc import Callable, Sequence
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.variables import unwrap
+from tfdist.cluster.notice import notice
+from tfdist.cluster.settings import changes
+from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
+from tfdist.state import callback_states
+from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.metric_state import metric_results, restore_metrics
+from tfdist.state.position import TrainingPosition
+from tfdist.state.training_state import build_optimizers, load_variable, training_variables
+from tfdist.step.runner import runner_of
+
+_log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
+# The model that last finished in each folder; process-wide, to notice two callbacks that share a folder by mistake.
+_trained: dict[str, Callable[[], object]] = {}
+
+
+class Resumption:
+    """Loads a checkpoint in `on_train_begin`, and undoes what Keras and the callbacks repeat until the first step.
+
+    Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step replays that, and undoes it.
+    """
+
+    def __init__(self, model: keras.Model, checkpoint: Checkpoint, epochs: int) -> None:
+        self._model, self._about, self._runner = model, checkpoint.about, runner_of(model.distribute_strategy)
+        self.position, self._epochs = TrainingPosition(**self._about["place"]), epochs
+        self._start = TrainingPosition(**self._about.get("replay", self._about["place"]))
+        self._is_stopped = bool(self._about.get("stopped")) and bool(callbacks_of(keras.callbacks.EarlyStopping))
+        self._is_over = self._is_stopped or self.position.epoch >= self._epochs
+        build_optimizers(model, checkpoint)
+        self._runner.updater.release(model.optimizer)
+        self._state = self._runner.state.load_state_dict(model, checkpoint)
+        for number, weight in enumerate(model.weights if self._is_over and "last0" in checkpoint.shapes else ()):
+            load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
+        self._values = self._runner.state.snapshot(training_variables(model)) if self.position.step else []
+        running_fit().epochs.resume_at(model, self._start._replace(epoch=self._epochs) if self._is_stopped else self._start)
+        for logger in callbacks_of(keras.callbacks.CSVLogger):
+            logger.append = True  # it would overwrite its file
+        # Once now, since the batch size is read before the first epoch; again then, since `on_train_begin` resets other callbacks.
+        self.restore_callbacks()
+
+    def report(self, directory: str, name: str, script: dict[str, object]) -> None:
+        """Logs where training resumes, and which settings of the script have changed."""
+        if self._runner.group.rank:
+            return
+        if self._is_over and _trained.get(os.path.realpath(directory), lambda: self._model)() is not self._model:
+            _log.warning(
+                "This model is not trained: it loads the weights of another model that this process trained in %s. "
+                "Give each `fit` a folder of its own.", directory,
+            )  # fmt: skip
+        changed = changes(self._about.get("script", script), script)
+        notice(_log, "%s", describe_resume(self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped))
+
+    def restore_callbacks(self) -> None:
+        callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))  # a callback may change what it gets
+
+    def before_first_step(self) -> None:
+        """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
+        skip_to(self._start)
+        if self.position.step:
+            self._restore(has_metrics=bool(KERAS_3))
+        if self._start == self.position:
+            self._values = []  # the step would copy each variable whose value is held
+        else:
+            self._state = copy.deepcopy(self._state)  # the step may change what the features have got
+
+    def after_first_step(self, logs: dict[str, float] | None) -> None:
+        if self.position.step and not KERAS_3:  # which creates its metrics in the first step
+            restore_metrics(self._model, self._state["metrics"], self._runner.group, adds=True)
+            if logs is not None:
+                logs.update(metric_results(self._model))
+
+    def undo_replay(self) -> None:
+        """Called after all callbacks have seen the first step."""
+        if self._start != self.position:
+            self._restore(has_metrics=True)
+
+    def _restore(self, *, has_metrics: bool) -> None:
+        self._runner.state.restore(self._values)
+        self._runner.state.load_features(self._model, self._state)
+        self.restore_callbacks()
+        if has_metrics:
+            restore_metrics(self._model, self._state["metrics"], self._runner.group)
+
+
+def record_trained(directory: str, model: keras.Model) -> None:
+    """Remembers which model a folder belongs to."""
+    _trained[os.path.realpath(directory)] = weakref.ref(model)
+
+
+def callbacks_of(kind: type) -> list[keras.callbacks.Callback]:
+    """The callbacks of the running `fit` that are of a class."""
+    return [each for each in fit_callbacks() if isinstance(each, kind)]
+
+
+def describe_resume(position: TrainingPosition, epochs: int, file: str, changed: Sequence[str], is_stopped: bool = False) -> str:
+    """The log line of a resumed run: its position, its file, and the settings that have changed.
+
+    Example:
+        >>> describe_resume(TrainingPosition(3, 0, 0, 0), 3, "runs/7/epoch-000003.tfdist", [])
+        '3 of 3 epochs are done, by runs/7/epoch-000003.tfdist. For more, raise `epochs`; to start over, give another folder.'
+    """
+    if is_stopped:
+        line = f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, by {file}. "
+        line += "To continue, remove it; to start over, give another folder."
+    elif position.epoch >= epochs:
+        line = f"{position.epoch} of {epochs} epochs are done, by {file}. "
+        line += "For more, raise `epochs`; to start over, give another folder."
+    else:
+        within = f", after step {position.step}" if position.step else ""
+        line = f"Training resumes in epoch {position.epoch + 1} of {epochs}{within}, from {file}."
+    if changed:
+        line += f" Since it was written the script has changed: {'; '.join(changed)}."
+    if any("learning_rate" in change for change in changed):
+        line += " The learning rate stays as it is in the file; a LearningRateScheduler sets another."
+    return line

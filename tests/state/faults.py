@@ -1,0 +1,173 @@
+"""Faults at seeded moments of a save by two ranks that keep one checkpoint; after each, the last committed one must load."""
+
+import contextlib
+import errno
+import io
+import logging
+import math
+import os
+import pathlib
+import subprocess
+import sys
+import threading
+import time
+from unittest import mock
+
+import numpy as np
+
+from tests.state.stored import at_epoch, load, on_threads, save
+from tfdist.state import storage
+from tfdist.state.checkpoint_file import Shard
+
+LENGTH = 1_000_000  # of two float32 arrays: rank 0's file takes two parts of an upload
+
+
+def values(epoch):
+    return np.arange(LENGTH, dtype=np.float32) + epoch
+
+
+def save_epoch(folder, epoch):
+    """Whether the save succeeded, on which the ranks must agree."""
+
+    def on_rank(group):
+        half = range(group.rank * LENGTH // 2, (group.rank + 1) * LENGTH // 2)
+        state = {"v0": values(epoch), "v1": Shard(values(epoch)[half.start : half.stop], (LENGTH,), half)}
+        with contextlib.suppress(storage.StorageError):
+            return save(folder, at_epoch(epoch), state, group, keep=1)
+
+    (outcome,) = set(on_threads(2, on_rank))
+    return bool(outcome)
+
+
+def loaded_epoch(folder):
+    about, arrays = load(folder)
+    epoch = about["place"]["epoch"]
+    assert [np.array_equal(array, values(epoch)) for array in arrays.values()] == [True, True]
+    return epoch
+
+
+def assert_recovers(folder, epoch):
+    """The next save succeeds, and removes all that the faults have left."""
+    assert save_epoch(folder, epoch)
+    assert loaded_epoch(folder) == epoch
+    assert len(storage.storage_at(folder).sizes()) == 2
+
+
+def kill(folder, moments):
+    """SIGKILL of a process that does nothing but save. Returns how many kills left unfinished or unreferenced files."""
+    epoch = interrupted = 0
+    for share in np.random.default_rng(0).random(moments):
+        command = [sys.executable, "-m", "tests.state.faults", str(folder), str(epoch + 1)]
+        with subprocess.Popen(command, cwd=pathlib.Path(__file__).parents[2], stdout=subprocess.PIPE, text=True) as process:
+            try:
+                first = process.stdout.readline()
+                time.sleep(share * float(first.split()[1]))
+            finally:
+                process.kill()
+            committed = int([first, *process.stdout][-1].split()[0])
+        interrupted += len(os.listdir(folder)) > 2
+        epoch = loaded_epoch(folder)
+        assert epoch in (committed, committed + 1)
+    assert_recovers(folder, epoch + 1)
+    return interrupted
+
+
+@contextlib.contextmanager
+def disk_with(free_bytes):
+    """Simulates a disk on which checkpoints' writes fail with ENOSPC after so many bytes."""
+
+    class File(io.FileIO):
+        def write(self, data):
+            nonlocal free_bytes
+            if free_bytes <= 0:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            written = super().write(data[:free_bytes])
+            free_bytes -= written
+            return written
+
+    def limited(path, mode):
+        return io.BufferedWriter(File(path, mode)) if "w" in mode else open(path, mode)
+
+    with mock.patch.object(storage, "open", limited, create=True):
+        yield
+
+
+def fill_disk(folder, moments):
+    """Every other save would replace the committed checkpoint. Returns how many saves failed."""
+    assert save_epoch(folder, 1)
+    for moment, free_bytes in enumerate(np.random.default_rng(0).integers(8 * LENGTH, size=moments).tolist()):
+        with disk_with(free_bytes):
+            assert not save_epoch(folder, 1 + moment % 2)
+        assert loaded_epoch(folder) == 1
+    assert_recovers(folder, 2)
+    return moments
+
+
+class Outages:
+    """A WSGI application around another, which answers some requests with an error."""
+
+    def __init__(self, application):
+        self._application, self._lock = application, threading.Lock()
+        self.fail()
+
+    def fail(self, after=math.inf, count=math.inf):
+        self.requests, self._first, self._last = 0, after, after + count
+
+    def __call__(self, environ, respond):
+        with self._lock:
+            self.requests += 1
+            if not self._first < self.requests <= self._last:
+                return self._application(environ, respond)
+        environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+        respond("500 Internal Server Error", [])
+        return [b"<Error><Code>InternalError</Code><Message>outage</Message></Error>"]
+
+
+@contextlib.contextmanager
+def s3_server():
+    """Moto's server on loopback, with the bucket "runs". Only tfdist retries, twice and at once."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("AWS_") and "proxy" not in name.lower()}
+    environ |= dict.fromkeys(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], "testing")
+    environ |= dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"], os.devnull)
+    environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_DEFAULT_REGION": "us-east-1", "AWS_MAX_ATTEMPTS": "1"}
+    with mock.patch.dict(os.environ, environ, clear=True), mock.patch.object(storage.Bucket, "delays_s", (0, 0)):
+        import s3fs
+        from moto.moto_server.werkzeug_app import create_backend_app
+        from werkzeug.serving import make_server
+
+        logging.getLogger("werkzeug").setLevel(logging.ERROR)
+        server = make_server("127.0.0.1", 0, outages := Outages(create_backend_app("s3")), threaded=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        os.environ["AWS_ENDPOINT_URL"] = endpoint = f"http://127.0.0.1:{server.port}"
+        try:
+            files = s3fs.S3FileSystem(endpoint_url=endpoint, use_listings_cache=False, skip_instance_cache=True)
+            files.retries = 1
+            files.makedirs("runs", exist_ok=True)
+            with mock.patch("fsspec.filesystem", return_value=files):  # each new client takes half a second
+                yield outages
+        finally:
+            server.shutdown()
+            server.server_close()
+
+
+def fail_bucket(outages, folder, moments):
+    """The bucket fails from some request of a save on. Returns how many saves failed; the others were committed by then."""
+    assert save_epoch(folder, 1)
+    outages.fail()
+    assert save_epoch(folder, 2)
+    epoch, failed = 2, 0
+    for moment, after in enumerate(np.random.default_rng(0).integers(outages.requests, size=moments)):
+        outages.fail(after)
+        is_saved = save_epoch(folder, epoch + moment % 2)
+        outages.fail()
+        epoch, failed = epoch + is_saved * (moment % 2), failed + (not is_saved)
+        assert loaded_epoch(folder) == epoch
+    assert_recovers(folder, epoch + 1)
+    return failed
+
+
+if __name__ == "__main__":
+    for number in range(int(sys.argv[2]), int(sys.argv[2]) + 1000):
+        start_s = time.monotonic()
+        assert save_epoch(sys.argv[1], number)
+        print(number, time.monotonic() - start_s, flush=True)
