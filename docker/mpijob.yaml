@@ -9,6 +9,7 @@
 #   command: [tfdist, run, --hostfile, /etc/mpi/hostfile, --min-np, "1", --max-np, "3", --host-discovery-script, /etc/mpi/discover_hosts.sh, examples/mnist.py]
 #
 # With docker/Dockerfile.gpu's image add `nvidia.com/gpu: N` to the worker's limits.
+# A preempted job saves to the claim tfdist-checkpoints, which must exist, be ReadWriteMany, and be writable by user 1000.
 apiVersion: kubeflow.org/v2beta1
 kind: MPIJob
 metadata:
@@ -26,6 +27,7 @@ spec:
       replicas: 1
       template:
         spec:
+          terminationGracePeriodSeconds: 30
           containers:
             - name: launcher
               image: tfdist
@@ -33,12 +35,14 @@ spec:
                 runAsUser: 1000
                 runAsNonRoot: true
               command: [tfdist, run, --hostfile, /etc/mpi/hostfile, examples/mnist.py]
+              args: [--checkpoints, /checkpoints/mnist]
               resources:
                 limits: {cpu: "1", memory: 2Gi}
     Worker:
       replicas: 2
       template:
         spec:
+          terminationGracePeriodSeconds: 30
           containers:
             - name: worker
               image: tfdist
@@ -46,14 +50,28 @@ spec:
                 runAsUser: 1000
                 runAsNonRoot: true
               command: [/usr/sbin/sshd, -De, -f, /etc/ssh/sshd_config.tfdist]
+              # Kubernetes signals only sshd. This passes SIGTERM to the pod's ranks, and keeps the pod up while they save.
+              lifecycle:
+                preStop:
+                  exec:
+                    command:
+                      - sh
+                      - -c
+                      - |
+                        ranks=$(grep -lszxF tfdist.cli.rank /proc/[0-9]*/cmdline | cut -d/ -f3)
+                        for rank in $ranks; do kill "$rank"; done
+                        for rank in $ranks; do while kill -0 "$rank"; do sleep 1; done; done
               readinessProbe:
                 tcpSocket: {port: 2222}
                 initialDelaySeconds: 2
               volumeMounts:
                 - {name: shared-memory, mountPath: /dev/shm}
+                - {name: checkpoints, mountPath: /checkpoints}
               resources:
                 limits: {cpu: "4", memory: 8Gi}
           volumes:
             # Kubernetes gives 64 MiB, which is little for the gradients of ranks on one host.
             - name: shared-memory
               emptyDir: {medium: Memory, sizeLimit: 1Gi}
+            - name: checkpoints
+              persistentVolumeClaim: {claimName: tfdist-checkpoints}

@@ -14,6 +14,8 @@
 #SBATCH --output=%x-%j.log
 # When a node fails, the job starts again, and goes on from its last file if the script has CheckpointAndResume.
 #SBATCH --requeue
+# Two minutes before the time limit, the tasks save and exit, and the job is requeued. Without CheckpointAndResume it ends there.
+#SBATCH --signal=USR1@120
 #SBATCH --open-mode=append
 set -euo pipefail
 
@@ -23,5 +25,12 @@ export PATH="$environment/bin:$PATH" TF_CPP_MIN_LOG_LEVEL=2
 # Overrides the cluster's MpiDefault.
 export SLURM_MPI_TYPE="${SLURM_MPI_TYPE:-none}"
 
+# On SIGTERM this shell must outlive the tasks, which are saving. Slurm itself requeues a preempted job, and a cancelled one is over.
+terminated=0 code=0
+trap 'terminated=1' TERM
 # --label marks each line with its task.
-exec srun --label --cpu-bind=none python "$@"
+srun --label --cpu-bind=none python "$@" || code=$?
+if ((code == 75 && !terminated)); then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$code"

@@ -4,6 +4,7 @@
 #   kubectl logs -f tfdist-worker-0
 #
 # With an image of docker/Dockerfile.gpu add `nvidia.com/gpu: N` to the limits.
+# A preempted job saves to the claim tfdist-checkpoints, which must exist, be ReadWriteMany, and be writable by user 1000.
 apiVersion: kubeflow.org/v1
 kind: TFJob
 metadata:
@@ -24,6 +25,7 @@ spec:
             # A proxy beside the worker would stand between the ranks.
             sidecar.istio.io/inject: "false"
         spec:
+          terminationGracePeriodSeconds: 30
           containers:
             - name: tensorflow  # the operator looks for this name
               image: tfdist
@@ -31,6 +33,7 @@ spec:
                 runAsUser: 1000
                 runAsNonRoot: true
               command: [python, examples/mnist.py]
+              args: [--checkpoints, /checkpoints/mnist]
               env:
                 # A node may have to fetch the image first.
                 - {name: TFDIST_START_TIMEOUT_S, value: "900"}
@@ -41,9 +44,12 @@ spec:
                 - {name: collectives, containerPort: 2223}
               volumeMounts:
                 - {name: shared-memory, mountPath: /dev/shm}
+                - {name: checkpoints, mountPath: /checkpoints}
               resources:
                 limits: {cpu: "4", memory: 8Gi}
           volumes:
             # Kubernetes gives 64 MiB, which is too little for NCCL between the GPUs of a pod.
             - name: shared-memory
               emptyDir: {medium: Memory, sizeLimit: 1Gi}
+            - name: checkpoints
+              persistentVolumeClaim: {claimName: tfdist-checkpoints}

@@ -38,6 +38,7 @@ def main() -> None:
         epochs=options.epochs,
         validation_data=test,
         callbacks=[
+            *([callbacks.CheckpointAndResume(options.checkpoints)] if options.checkpoints else []),
             callbacks.StepTime(),
             keras.callbacks.LearningRateScheduler(lambda epoch: cosine(epoch, options)),
             keras.callbacks.ModelCheckpoint(str(options.out / "mnist.keras")),
@@ -45,13 +46,15 @@ def main() -> None:
     )
     _, accuracy = model.evaluate(*test, verbose=0)
     if strategy.is_chief:
-        plot(history.history, options)
+        if history.epoch:  # a resumed run may have none left
+            plot(history.history, options)
         print(f"test accuracy: {accuracy:.4f}")
 
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Trains a small network on 5,000 MNIST images.")
     parser.add_argument("--batch-size", type=int, default=64, help="global batch size")
+    parser.add_argument("--checkpoints", help="folder from which a preempted job resumes")
     parser.add_argument("--devices", type=int, default=1, help="logical CPUs that each process makes of its CPU")
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the model and the plot")

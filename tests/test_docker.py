@@ -164,3 +164,13 @@ def test_the_slurm_script_starts_one_process_a_task(tmp_path):
     words = ["bash", str(DOCKER / "slurm.sbatch"), "train.py", "--epochs", "3"]
     output = subprocess.run(words, env=environ, capture_output=True, text=True, check=True).stdout
     assert output.startswith("--label --cpu-bind=none python train.py --epochs 3 PATH=/shared/environment/bin:")
+
+
+@pytest.mark.parametrize(("srun", "requeues"), [("exit 75", True), ("exit 1", False), ("kill $PPID; sleep 0.1; exit 75", False)])
+def test_the_slurm_script_requeues_a_job_that_has_saved_unless_it_was_cancelled(tmp_path, srun, requeues):
+    for name, line in {"srun": srun, "scontrol": 'echo "$@"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
+        (tmp_path / name).chmod(0o755)
+    environ = {"PATH": f"{tmp_path}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}
+    done = subprocess.run(["bash", DOCKER / "slurm.sbatch", "train.py"], env=environ, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (int(srun.split()[-1]), "requeue 7\n" * requeues)

@@ -32,7 +32,7 @@ def train(model, *callbacks, batches=lambda data: data.batch(8), **options):
     return model.fit(data, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks), **options)
 
 
-def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, **options):
+def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, replays=False, **options):
     """Signals the last rank in each (hook, batch); returns how many executions had run at each stop."""
     reference, model = (create_model(strategy, **compile_options or {}) for _ in range(2))
     expected, done, stops = [], [], []
@@ -49,6 +49,8 @@ def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, **opt
         stops.append(len(done))
         model.set_weights([np.zeros_like(each) for each in model.get_weights()])
     train(model, CheckpointAndResume(model.name), count, **options)
+    if replays:  # Keras cannot end an epoch without a step, so one that may be the last is run again and undone
+        expected.insert(stops[0], expected[stops[0] - 1])
     assert done == expected
     for ours, theirs in zip(model.get_weights(), reference.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=1e-6, atol=1e-7)
@@ -73,7 +75,7 @@ def test_updates_and_executions_are_finished():
 @on_ranks(Layout(1))
 def test_the_last_step_of_data_of_unknown_length():
     strategy, moments = tfdist.HierarchicalStrategy(), [("on_train_batch_begin", 7)]
-    assert check_resumes(strategy, moments, batches=lambda data: data.filter(lambda x, y: True).batch(8)) == [8]
+    assert check_resumes(strategy, moments, replays=True, batches=lambda data: data.filter(lambda x, y: True).batch(8)) == [8]
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))

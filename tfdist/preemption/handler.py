@@ -75,7 +75,7 @@ class PreemptionHandler:
         coordinator = self._coordinator
         if self._runner.sync.has_local_steps and coordinator.monitor.end_local_step(wants_barrier=coordinator.is_preempted):
             coordinator.barrier("stop for a preemption")  # the round's own may be minutes away
-        # After an epoch's last step, there is no step to resume at.
+        # An epoch's last step is saved with the epoch, or resuming would have to replay it.
         if self._is_due() and not self._call.epochs.execution()[1] and not batches_of_update(self._call.model.optimizer)[0]:
             self._stop()
 
