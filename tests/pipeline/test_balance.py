@@ -5,7 +5,8 @@ import numpy as np
 import tensorflow as tf
 
 from tests.errors import refused
-from tfdist.cli.sources.layers import activation_bytes
+from tests.steps import logged
+from tfdist.cli.sources.layers import activation_bytes, measure_layers
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.balance import stage_starts
 from tfdist.pipeline.cut import cut
@@ -37,10 +38,13 @@ def test_activation_sizes_between_layers():
     assert activation_bytes(model) == [12.0, 20.0, 28.0, 12.0]
 
 
-def test_a_shape_that_is_not_known_cannot_be_timed():
+def test_unknown_lengths_are_guessed_for_the_balance_but_not_for_a_plan():
     model = keras.Sequential([keras.Input((None, 3)), L.Dense(2), L.Dense(2)])
     with refused(UnsupportedError, shape=(None, None, 3)):
-        stage_starts(model, 2, "time")
+        measure_layers(model)
+    with logged() as lines:
+        assert stage_starts(model, 2, "time") == [0, 1]
+    assert not lines
     assert stage_starts(model, 2, "parameters") == [0, 1]
 
 
@@ -59,7 +63,7 @@ def test_parts_and_what_goes_between_them():
     tensors = {0: tf.constant(x)}
     for part in found.parts:
         given = [tensors[i] for i in part.uses]
-        tensors[part.makes[0]] = part.model(given if len(given) > 1 else given[0])
+        tensors[part.makes[0]] = part.model(given)[0]
     np.testing.assert_allclose(tensors[4], model(x)[0])
 
 

@@ -53,11 +53,14 @@ def test_a_loss_is_that_of_the_whole_batch():
 
 
 class Tied(keras.layers.Layer):
-    """The transpose of another layer."""
+    """The transpose of another layer, which its config leaves out."""
 
     def __init__(self, other):
         super().__init__()
         self.other = other
+
+    def get_config(self):
+        return {}
 
     def call(self, x):
         return x @ keras.ops.transpose(self.other.kernel) if hasattr(keras, "ops") else keras.backend.dot(

@@ -83,7 +83,7 @@ def test_masks_cross_ranks():
 
 
 @pytest.mark.parametrize("embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"])
-def test_a_mask_that_reaches_the_loss_is_refused(embedding):
+def test_a_mask_that_reaches_the_loss_of_a_microbatch_is_refused(embedding):
     tagger = keras.Sequential([keras.Input((5,), dtype="int32"), embedding(), dense(1, 1)])
     with refused(UnsupportedError, masked_output=0):
-        PipelineModel(tagger, ["CPU:0"] * 2, balance=[1, 1])
+        PipelineModel(tagger, ["CPU:0"] * 2, "1f1b", balance=[1, 1])

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import statistics
 import timeit
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -13,56 +14,124 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import InvalidArgumentError, UnsupportedError
-from tfdist.pipeline.layers.graph import layer_calls
+from tfdist.pipeline.cut import inseparable
+from tfdist.pipeline.layers.graph import attach_mask, Edge, Graph, graph_of, ids_of, mask_of
+from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.partition import partition
 
+_log = logging.getLogger(__name__)
 _BATCH, _REPEATS = 32, 5
+# The batch sizes and lengths to try for unknown dimensions: position embeddings limit a length, and convolutions need some.
+_GUESSES = ((2, 64), (8, 16), (32, 4), (1, 256))
 
 
-def stage_starts(model: keras.Model, stages: int, balance: str | Sequence[int]) -> list[int]:
-    """The first layer of each stage, by "time", "parameters", or the number of layers of each stage."""
-    calls = layer_calls(model)
+def cuts_nested_models(model: keras.Model, balance: str | Sequence[int]) -> bool:
+    """Whether the layers of nested models count one by one: always, except in a list that adds up to the top-level layers."""
+    return isinstance(balance, str) or sum(balance) != len(graph_of(model).calls)
+
+
+def stage_starts(
+    model: keras.Model, stages: int, balance: str | Sequence[int], may_tie: bool = False, must_train: bool = False
+) -> list[int]:
+    """The first layer of each stage, by "time", "parameters", or the number of layers of each stage.
+
+    `may_tie` lets stages share trainable weights; with `must_train` each gets some, if that is possible.
+    """
+    graph = graph_of(model, inline=cuts_nested_models(model, balance))
     if not isinstance(balance, str):
-        if len(balance) != stages or sum(balance) != len(calls) or min(balance) < 1:
-            message = "`balance` must give each stage 1 or more layers, and add up to the number of layers."
-            raise InvalidArgumentError(message, balance=list(balance), stages=stages, layers=len(calls))
+        if len(balance) != stages or sum(balance) != len(graph.calls) or min(balance) < 1:
+            raise InvalidArgumentError(
+                "`balance` must give each stage 1 or more layers, and add up to the number of layers, top-level or nested.",
+                balance=list(balance),
+                stages=stages,
+                layers=len(graph_of(model).calls),
+                nested_layers=len(graph_of(model, inline=True).calls),
+            )
         return [0, *itertools.accumulate(balance[:-1])]
-    if balance == "parameters":
-        return partition([float(call.num_weights) for call in calls], stages)
-    if balance == "time":
-        return partition(layer_times(model), stages)
-    raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
+    if balance not in ("time", "parameters"):
+        raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
+    times_s = _guessed_times(graph) if balance == "time" and stages > 1 else []
+    return partition(times_s or [float(call.num_weights) for call in graph.calls], stages, _allowed(graph, may_tie, must_train))
 
 
-def layer_times(model: keras.Model) -> list[float]:
-    """The seconds of a forward and a backward pass of each layer, with 32 samples."""
-    return [time_passes(call.inputs, call.outputs) for call in layer_calls(model)]
+def _allowed(graph: Graph, may_tie: bool, must_train: bool) -> Callable[[int, int], bool]:
+    spans = set(inseparable(graph.calls, may_tie))
+    local = {edge: index for index, call in enumerate(graph.calls) for edge in call.outputs if not _can_cross(edge)}
+    spans |= {(local[edge], index) for index, call in enumerate(graph.calls) for edge in call.inputs if edge in local}
+    inside = {index for first, last in spans for index in range(first + 1, last + 1)}
+    trained = [0, *itertools.accumulate(len(ids_of([call.layer], "trainable_weights")) for call in graph.calls)]
+    return lambda start, end: start not in inside and (not must_train or trained[end] > trained[start])
 
 
-def time_passes(inputs: list[keras.KerasTensor], outputs: list[keras.KerasTensor], batch_size: int = _BATCH) -> float:
-    """The median seconds of a forward and a backward pass between some symbolic tensors of a model."""
-    part = keras.Model(inputs, outputs)
-    given = [_sample(tensor, batch_size) for tensor in inputs]
+def _can_cross(edge: Edge) -> bool:
+    tensor = edge.symbolic
+    if hasattr(tensor, "type_spec"):  # Keras 2, where a size would lose its static value
+        return isinstance(tensor.type_spec, tf.TensorSpec) and bool(tensor.shape.rank) and tensor._inferred_value is None
+    return tensor is not None and not getattr(tensor, "sparse", False) and not getattr(tensor, "ragged", False)
+
+
+def _guessed_times(graph: Graph) -> list[float]:
+    is_known = all(None not in tuple(edge.symbolic.shape)[1:] for edge in graph.inputs)
+    for batch_size, length in ((_BATCH, 0),) if is_known else _GUESSES:
+        try:
+            return layer_times(graph, batch_size, length)
+        except Exception as error:  # the user's layers may reject random inputs in any way
+            reason = str(error)
+    _log.warning("The layers cannot be timed on random inputs, so stages are balanced by parameters: %s", reason)
+    return []
+
+
+def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list[float]:
+    """The seconds of a forward and a backward pass of each layer, with `length` for unknown dimensions of the inputs."""
+    tensors, times_s = {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs}, []
+    last_use = {edge: index for index, call in enumerate(graph.calls) for edge in call.inputs}
+    for index, call in enumerate(graph.calls):
+        time_s, outputs = _time(Graph([call], call.inputs, call.outputs), [tensors[edge] for edge in call.inputs])
+        times_s.append(time_s)
+        tensors.update(zip(call.outputs, outputs, strict=True))
+        tensors = {edge: tensor for edge, tensor in tensors.items() if last_use.get(edge, 0) > index}
+    return times_s
+
+
+def time_passes(graph: Graph, batch_size: int) -> float:
+    """The median seconds of a forward and a backward pass of a whole graph."""
+    return _time(graph, [_sample(edge.symbolic, batch_size, 0) for edge in graph.inputs])[0]
+
+
+def _time(graph: Graph, given: list[tf.Tensor]) -> tuple[float, list[tf.Tensor]]:
+    part = LayerGroup(graph)
+    weights, state = ([first_copy(unwrap(each)) for each in found] for found in (part.trainable_variables, state_of(part)))
 
     @tf.function
-    def step(inputs: list[tf.Tensor]) -> list[tf.Tensor]:
+    def step(inputs: list[tf.Tensor], masks: list[tf.Tensor | None]) -> tuple[list[tf.Tensor], ...]:
         with tf.GradientTape() as tape:
-            tape.watch([each for each in inputs if each.dtype.is_floating])
-            outputs = part(inputs if len(inputs) > 1 else inputs[0], training=True)
-            total = tf.add_n([tf.reduce_sum(tf.cast(each, tf.float32)) for each in tf.nest.flatten(outputs)])
-        wanted = [*(each for each in inputs if each.dtype.is_floating), *(first_copy(unwrap(v)) for v in part.trainable_variables)]
-        return [g for g in tape.gradient(total, wanted) if g is not None]
+            tape.watch(_floats(inputs))
+            outputs = part(_with_masks(inputs, masks), training=True)
+        gradients = tape.gradient(_floats(outputs), [*_floats(inputs), *weights]) if _floats(outputs) else []
+        return outputs, list(map(mask_of, outputs)), [tf.convert_to_tensor(each) for each in gradients if each is not None]
 
-    before = part.get_weights()
-    _, *times_s = timeit.repeat(lambda: step(given), number=1, repeat=1 + _REPEATS)  # the first one traces
-    part.set_weights(before)  # batch normalization has updated its statistics
-    return statistics.median(times_s)
+    before, masks = [variable.numpy() for variable in state], list(map(mask_of, given))
+    try:
+        outputs = _with_masks(*step(given, masks)[:2])  # this call traces
+        return statistics.median(timeit.repeat(lambda: step(given, masks), number=1, repeat=_REPEATS)), outputs
+    finally:
+        for variable, value in zip(state, before, strict=True):
+            variable.assign(value)
 
 
-def _sample(tensor: keras.KerasTensor, batch_size: int) -> tf.Tensor:
-    if None in tensor.shape[1:]:
-        raise UnsupportedError(
-            'Cannot time layers of unknown shapes: use balance="parameters" or a list.', shape=tuple(tensor.shape)
-        )
-    values = np.random.default_rng(0).uniform(0, 1, (batch_size, *tensor.shape[1:]))
-    return tf.constant(values.astype(tf.as_dtype(tensor.dtype).as_numpy_dtype))
+def _floats(tensors: list[tf.Tensor]) -> list[tf.Tensor]:
+    return [each for each in tensors if isinstance(each, tf.Tensor) and each.dtype.is_floating]
+
+
+def _with_masks(tensors: list[tf.Tensor], masks: list[tf.Tensor | None]) -> list[tf.Tensor]:
+    for tensor, mask in zip(tensors, masks, strict=True):
+        if mask is not None:
+            attach_mask(tensor, mask)
+    return tensors
+
+
+def _sample(tensor: keras.KerasTensor, batch_size: int, length: int) -> tf.Tensor:
+    if not length and None in tuple(tensor.shape)[1:]:
+        raise UnsupportedError("Cannot time layers of unknown shapes: give the model's inputs a length.", shape=tuple(tensor.shape))
+    shape, dtype = (batch_size, *(length if size is None else size for size in tensor.shape[1:])), tf.as_dtype(tensor.dtype)
+    return tf.fill(shape, "a") if dtype == tf.string else tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)

@@ -8,7 +8,8 @@ import tensorflow as tf
 from tfdist._compat.variables import first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
-from tfdist.pipeline.layers.keras_versions import attach_mask, call_with_weights, mask_of
+from tfdist.pipeline.layers.graph import attach_mask, mask_of
+from tfdist.pipeline.layers.keras_versions import call_with_weights
 
 # Operations on a weight that are cheaper to repeat than to save.
 _VIEWS = ("Cast", "Identity")

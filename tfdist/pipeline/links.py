@@ -7,7 +7,8 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.p2p.channels import Kind
-from tfdist.pipeline.cut import Cut, spec_of
+from tfdist.pipeline.cut import Cut
+from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.stage_ranks import Link, StageRanks
 
 _SCALAR = tf.TensorSpec([], tf.float32)
@@ -40,7 +41,7 @@ class Neighbors:
     def __init__(self, owners: StageRanks, cut: Cut, own: range) -> None:
         self._made, self._used = (cut.crossing(k) if k >= 0 else [] for k in (own.stop - 1, own.start - 1))
         self._specs, self._owners = cut.specs, owners
-        self._has_gradient = [spec.dtype.is_floating and index not in cut.inputs for index, spec in enumerate(cut.specs)]
+        self._has_gradient = {index: spec.dtype.is_floating and index not in cut.inputs for index, spec in cut.specs.items()}
 
     def expect(self, forward: int, backward: int) -> None:
         """Announces how many minibatches the next step receives from each side."""

@@ -60,6 +60,10 @@ class MicrobatchRunner:
                         microbatch, part = shard_of(batch, slot.minibatch, self._count)
                         passes.enter(microbatch, share, 1.0 if self._together > 1 else part)
                 passes.forward(slot.stage, weights[slot.stage])
+                # Before this rank waits for gradients: a masked loss all-reduces its divisor.
+                if slot.minibatch + 1 == self._count and slot.stage + 1 == stages.own.stop < len(stages):
+                    with passes.after_last(slot.stage):
+                        stages.update_metrics_empty()
             else:
                 found = passes.backward(slot.stage, weights[slot.stage])
                 if slot.stage in gradients:  # accumulated at once, so that at most two sets of gradients exist at a time
@@ -67,7 +71,5 @@ class MicrobatchRunner:
                         pairs = zip(gradients[slot.stage], found, strict=True)
                         found = [None if one is None else one + other for one, other in pairs]
                 gradients[slot.stage] = found
-        if len(stages) - 1 not in stages.own:
-            stages.update_metrics_empty()
         totals = [each for k in stages.own for each in gradients[k]]
         stages.apply(totals, [each for k in stages.own for each in stages.variables[k]], step_number(self._optimizer))

@@ -1,19 +1,20 @@
 """The solver that partitions layers into stages."""
 
 import itertools
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 
 from tfdist.errors import InvalidArgumentError
 
 
-def partition(costs: Sequence[float], stages: int) -> list[int]:
+def partition(costs: Sequence[float], stages: int, is_allowed: Callable[[int, int], bool] = lambda start, end: True) -> list[int]:
     """Partitions a sequence of layers so as to minimize the cost of the slowest stage.
 
     ```
     best(n, k) = min over m < n of max(best(m, k - 1), costs[m] + ... + costs[n - 1])
     ```
 
-    Ties go to the least sum of squares, which balances the other stages too.
+    Ties go to the least sum of squares, which balances the other stages too. A stage that is not `is_allowed` costs infinity.
 
     Returns:
         The index of each stage's first layer; the first is 0.
@@ -29,7 +30,7 @@ def partition(costs: Sequence[float], stages: int) -> list[int]:
     best: dict[int, tuple[float, float, list[int]]] = {0: (0.0, 0.0, [])}
     for stage in range(stages):
         best = {
-            n: min(_extend(best[m], before[n] - before[m], m) for m in best if m < n)
+            n: min(_extend(best[m], before[n] - before[m] if is_allowed(m, n) else math.inf, m) for m in best if m < n)
             for n in range(stage + 1, len(costs) - (stages - stage - 1) + 1)
         }
     return best[len(costs)][2]

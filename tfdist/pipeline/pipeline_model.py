@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -18,21 +17,22 @@ from tfdist.cluster.devices import default_devices, stage_devices
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature, Features
-from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.fit import jit_compile
-from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
-from tfdist.pipeline.balance import stage_starts
-from tfdist.pipeline.cut import cut
+from tfdist.pipeline.balance import cuts_nested_models, stage_starts
+from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
-from tfdist.pipeline.layers.copying import copy_on_devices, copy_weights
-from tfdist.pipeline.layers.graph import inputs_of, layer_calls, output_names, outputs_like
+from tfdist.pipeline.layers.copying import copy_weights
+from tfdist.pipeline.layers.graph import inputs_of, output_names, outputs_like
 from tfdist.pipeline.layers.keras_versions import build_metrics
+from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
+from tfdist.pipeline.placement import place_stages
+from tfdist.pipeline.preprocessing import add_preprocessing
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
@@ -66,12 +66,13 @@ class PipelineModel(keras.Model):
     During an epoch a rank holds only the weights of its stages; between epochs all ranks have all weights.
 
     Args:
-        model: A Sequential model with an Input, or a Functional one. It is left alone until `unpipelined`.
+        model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a subclassed one that defines
+            `pipeline_stages()` and `pipeline_inputs()`. It is left alone until `unpipelined`.
         devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
         schedule: One of those above. Defaults to `"spectrain"`.
         microbatches: Those of a batch, for "gpipe" and "1f1b", 1 or more. Defaults to the number of stages.
         balance: What is balanced: "time", measured here, "parameters", or a list of the number of layers of each stage.
-            Defaults to `"time"`.
+            Nested models are cut too, unless the list adds up to the top-level layers. Defaults to `"time"`.
         recompute: Whether activations are recomputed in the backward pass, which saves their memory. Defaults to `False`.
 
     Raises:
@@ -126,43 +127,35 @@ class PipelineModel(keras.Model):
                 " HierarchicalStrategy(pipelined=2) makes stages of processes." if group.size > 1 else "",
             )
         self.microbatches = microbatches or len(placement)
-        calls = layer_calls(model)
+        source, may_tie = as_functional(model), schedule in PLANS
+        inline = cuts_nested_models(source, balance)
         if group.rank == 0 and ((schedule in PLANS and self.microbatches > 1) or group.size > 1):
-            warn_of_batch_dependence(model)
+            warn_of_batch_dependence(source)
         # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it down.
         measures = balance != "time" or group.rank == 0
-        measured = json.dumps(stage_starts(model, len(placement), balance if measures else "parameters"))
-        starts = json.loads(group.broadcast_bytes(measured.encode()))
-        if len(starts) != len(placement):
-            message = "All ranks of a pipeline need the same number of devices."
-            raise InvalidArgumentError(message, stages_of_rank_0=len(starts), stages=len(placement))
-        sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
-        # The stages of other ranks stay off this rank's devices.
-        own = range(len(placement)) if owners is None else owners.stages(len(placement))
-        homes = [place if k in own else "CPU:0" for k, place in enumerate(placement) for _ in range(sizes[k])]
-        device_of = {call.layer.name: home for call, home in zip(calls, homes, strict=True)}
-        # In the scope of a strategy with one replica a process, all variables would be on that replica's device.
-        self.model = copy_on_devices(model, device_of, getattr(strategy.extended, "placing_on", tf.device))
+        starts = stage_starts(source, len(placement), balance if measures else "parameters", may_tie, owners is not None)
+        starts = json.loads(group.broadcast_bytes(json.dumps(starts).encode()))
+        self.model, parts, sizes = place_stages(source, starts, placement, owners, inline=inline, may_tie=may_tie)
         self.output_names = output_names(self.model)
-        parts = cut(self.model, starts)
-        for stage, part in enumerate(parts.parts):
-            if owners is not None and not part.model.trainable_variables:
-                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or give `balance` as a list."
-                raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers[1:]])
+        if parts.output_masks and schedule != "gpipe" and (self.microbatches > 1 if schedule in PLANS else owners is not None):
+            message = (
+                'A masked loss is divided by the unmasked positions of the whole batch: use schedule="gpipe", which counts them.'
+            )
+            raise UnsupportedError(message, masked_output=parts.outputs.index(min(parts.output_masks)), schedule=schedule)
+        add_preprocessing(self, model)
         # Keras would count the weights and losses of what it finds in attributes twice.
-        self._hidden = SimpleNamespace(plain=model, devices=placement, cut=parts, owners=owners, sizes=sizes)
+        self._hidden = SimpleNamespace(plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes)
         self._hidden.runner = self._hidden.iterator = None
-        self._hidden.ahead, self._hidden.trained = (None, None), set(map(id, model.trainable_weights))
+        self._hidden.reader, self._hidden.trained = BatchReader(owners), set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
         self.built = True
 
     def call(self, inputs: object, training: bool | None = None) -> object:
         tensors = dict(zip(self._hidden.cut.inputs, inputs_of(self.model, inputs), strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
-            given = [tensors[i] for i in part.uses]
             with tf.device(device):
-                found = part.model(given if len(given) > 1 else given[0], training=training)
-            tensors.update(zip(part.makes, tf.nest.flatten(found), strict=True))
+                found = part.model([tensors[i] for i in part.uses], training=training)
+            tensors.update(zip(part.makes, found, strict=True))
         return outputs_like(self.model, [tensors[i] for i in self._hidden.cut.outputs])
 
     @property
@@ -208,7 +201,7 @@ class PipelineModel(keras.Model):
 
     def unpipelined(self) -> keras.Model:
         """Returns the original model, with the current weights."""
-        copy_weights(self.model, self._hidden.plain)
+        copy_weights(self.model, self._hidden.source)
         return self._hidden.plain
 
     def get_config(self) -> dict[str, object]:
@@ -226,7 +219,7 @@ class PipelineModel(keras.Model):
     @classmethod
     def from_config(cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None) -> PipelineModel:
         plain = keras.saving.deserialize_keras_object(config["model"], custom_objects=custom_objects)
-        if not plain.built:  # Keras would build a Sequential model later
+        if not plain.built and isinstance(plain, keras.Sequential):  # Keras would build a Sequential model later
             plain.build(config["model"]["build_config"]["input_shape"])
         return cls(plain, **{name: value for name, value in config.items() if name != "model"})
 
@@ -239,7 +232,7 @@ class PipelineModel(keras.Model):
         return self.train_function
 
     def _train_on_next(self, iterator: Iterator[object]) -> dict[str, tf.Tensor]:
-        batches, is_last = self._next_batches(iterator)
+        batches, is_last = self._hidden.reader.read(iterator, self.distribute_strategy)
         runner, owners = self._get_runner(batches[0]), self._hidden.owners
         if iterator is not self._hidden.iterator:
             runner.begin()
@@ -259,25 +252,6 @@ class PipelineModel(keras.Model):
         self._hidden.runner.finish()
         if self._hidden.owners is not None:
             self._hidden.owners.end_epoch()
-
-    def _next_batches(self, iterator: Iterator[object]) -> tuple[list[Batch], bool]:
-        """The batches of one execution, and whether the epoch ends with them."""
-        count, is_last = steps_of_execution()
-        if is_last is not None:
-            return [self._unpack(next(iterator)) for _ in range(count)], is_last
-        if self._hidden.ahead[0] is not iterator:
-            self._hidden.ahead = iterator, itertools.pairwise(itertools.chain(iterator, [None]))  # each with the next
-        found = list(itertools.islice(self._hidden.ahead[1], count))
-        if not found:
-            raise StopIteration
-        return [self._unpack(batch) for batch, _ in found], found[-1][1] is None
-
-    def _unpack(self, batch: object) -> Batch:
-        local, owners = self.distribute_strategy.experimental_local_results, self._hidden.owners
-        if owners is not None and owners.place == 0 and self.distribute_strategy.check_input != "off":
-            # Only the batches of the first stages are trained on, each pipeline taking a shard.
-            self.distribute_strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
-        return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
 
     def _get_runner(self, batch: Batch) -> MicrobatchRunner | AsyncRunner:
         if self._hidden.runner is None:

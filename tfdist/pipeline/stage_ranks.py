@@ -12,8 +12,10 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.channels import Inbox, Outbox
+from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.errors import UnsupportedError
 from tfdist.plans.pipelines import neighbours, pipelines_of
+from tfdist.state.placement import Owned, set_placement
 from tfdist.step.partition import PartitionedUpdater
 from tfdist.step.runner import StepRunner
 
@@ -56,6 +58,7 @@ class StageRanks(PartitionedUpdater):
                 self.before = Link(Outbox(back), Inbox(there))
         self.epoch = 0
         self._weights: list[tf.Variable] = []
+        self._tied_groups: dict[tuple[int, ...], Subgroup] = {}  # by the places in a pipeline that share a weight
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         """Ends an epoch that was interrupted; a pipeline itself gives the optimizer the gradients of its own stages."""
@@ -66,13 +69,24 @@ class StageRanks(PartitionedUpdater):
         each = count // len(self.pipelines[0])
         return range(self.place * each, (self.place + 1) * each)
 
+    def assign(self, stages: Sequence[Sequence[tf.Variable]]) -> None:
+        """Gives each variable to the ranks whose stages use it, and connects those that share one; all ranks must call it."""
+        users: dict[int, tuple[tf.Variable, set[int]]] = {}
+        for stage, variables in enumerate(stages):
+            for variable in map(unwrap, variables):
+                users.setdefault(id(variable), (variable, set()))[1].add(stage * len(self.pipelines[0]) // len(stages))
+        for index, (variable, found) in enumerate(users.values()):
+            places = tuple(sorted(found))
+            variable.tfdist_owner, variable.tfdist_places, variable.tfdist_order = places[0], places, index
+            if len(places) > 1 and places not in self._tied_groups:
+                ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
+                others = [[rank] for rank in range(self._group.size) if rank not in ranks]
+                self._tied_groups[places] = self._group.split([ranks, *others])
+
     def begin_epoch(self, stages: Sequence[Sequence[tf.Variable]], optimizer: keras.optimizers.Optimizer) -> None:
         """Frees the weights and optimizer state of other ranks' stages."""
         self.epoch += 1
         self._weights = [unwrap(variable) for variables in stages for variable in variables]
-        for stage, variables in enumerate(stages):
-            for variable in variables:
-                unwrap(variable).tfdist_owner = stage * len(self.pipelines[0]) // len(stages)
         self.release(optimizer)
 
     def end_epoch(self) -> None:
@@ -86,6 +100,23 @@ class StageRanks(PartitionedUpdater):
 
     def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
         return [*((weight, weight) for weight in self._weights), *super()._held(optimizer)]
+
+    def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
+        if self.place in variable.tfdist_places[1:]:  # a tied weight, which this rank updates as its owner does
+            set_placement([held], Owned(self._first[variable.tfdist_owner], is_mine=True))
+        else:
+            super()._release(held, variable)
+
+    def all_reduce_gradients(self, gradients: dict[int, tf.Tensor], variables: Sequence[tf.Variable]) -> dict[int, tf.Tensor]:
+        """Sums gradients, given by their variables' ids, over the ranks that hold each; so copies of a tied weight stay equal."""
+        tied = {id(each): unwrap(each) for each in variables if len(unwrap(each).tfdist_places) > 1 and unwrap(each).trainable}
+        others = {key: gradient for key, gradient in gradients.items() if key not in tied}
+        totals = dict(zip(others, self.all_reduce_over_pipelines(list(others.values())), strict=True))
+        for key, variable in sorted(tied.items(), key=lambda item: item[1].tfdist_order):
+            gradient = gradients[key] if key in gradients else tf.zeros(variable.shape, variable.dtype)
+            with tf.control_dependencies(list(totals.values())):  # one order on all ranks
+                (totals[key],) = self._runner.exchange_dense([gradient], within=self._tied_groups[variable.tfdist_places])
+        return totals
 
     def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """All-reduces tensors of one dtype over the ranks that have the same stages."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -16,9 +17,10 @@ from tfdist._compat.variables import hide_batch_size
 from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.compiled_stage import CompiledStage
-from tfdist.pipeline.cut import Cut, spec_of
-from tfdist.pipeline.layers.graph import inputs_of
+from tfdist.pipeline.cut import Cut
+from tfdist.pipeline.layers.graph import attach_mask, inputs_of, outputs_like
 from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, set_step_number, update_metrics
+from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -91,22 +93,36 @@ class Stages:
 
     def loss_gradients(self, minibatch: Minibatch) -> Backward:
         """Computes the gradients of the loss after the last stage, and updates the metrics."""
-        outputs = [minibatch["tensors"][i] for i in self._cut.outputs]
+        tensors = minibatch["tensors"]
+        for output, mask in self._cut.output_masks.items():
+            attach_mask(tensors[output], tensors[mask])
+        outputs, floats = (
+            [tensors[i] for i in self._cut.outputs],
+            {i: each for i, each in tensors.items() if each.dtype.is_floating},
+        )
         (y, sample_weight), scale = minibatch["targets"], loss_scale(self._model.optimizer)
         with runner_of(self._strategy).context.having_share(minibatch["share"]):
             with tf.GradientTape() as tape:
-                tape.watch(outputs)
+                tape.watch(floats)
                 loss = loss_of(self._model, outputs, y, sample_weight, minibatch["loss"])
                 scaled = tf.cast(loss, tf.float32) * scale * minibatch["part"]
             update_metrics(self._model, loss, outputs, y, sample_weight)
-        gradients = tape.gradient(scaled, outputs, unconnected_gradients=tf.UnconnectedGradients.ZERO)
-        tensors = {i: g for i, g in zip(self._cut.outputs, gradients, strict=True) if g is not None and g.dtype.is_floating}
-        return {"tensors": tensors, "share": minibatch["share"] * scale * minibatch["part"], "scale": scale}
+        gradients = tape.gradient(scaled, floats, unconnected_gradients=tf.UnconnectedGradients.ZERO)
+        return {"tensors": gradients, "share": minibatch["share"] * scale * minibatch["part"], "scale": scale}
 
     def update_metrics_empty(self) -> None:
         """Updates the metrics with no samples, on a rank without the last stage: all ranks must join their all-reduce."""
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
-        outputs = {i: hide_batch_size(empty_like(self._cut.specs[i])) for i in self._cut.outputs}
+        labels, names, outputs = targets[0], self._model.output_names, {}
+        is_by_name = isinstance(labels, dict) and labels.keys() <= set(names)
+        is_by_name = is_by_name and not isinstance(outputs_like(self._model.model, names), dict)
+        for output, label in zip(
+            self._cut.outputs, itertools.cycle(map(labels.get, names) if is_by_name else tf.nest.flatten(labels))
+        ):
+            lengths = dict(enumerate(() if label is None else label.shape))  # for those that the model leaves unknown
+            for i in (output, self._cut.output_masks.get(output, output)):
+                shape = [size or lengths.get(axis) for axis, size in enumerate(self._cut.specs[i].shape)]
+                outputs[i] = hide_batch_size(empty_like(tf.TensorSpec(shape, self._cut.specs[i].dtype)))
         self.loss_gradients(
             {"tensors": outputs, "targets": targets, "loss": tf.zeros([]), "share": tf.zeros([]), "part": tf.ones([])}
         )
@@ -139,10 +155,16 @@ class Stages:
 
     def apply(self, gradients: list[tf.Tensor | None], variables: list[tf.Variable], count: tf.Tensor) -> None:
         """Applies gradients as the optimizer's step number `count`, which several stages take in turn."""
-        variables = [variable for variable, gradient in zip(variables, gradients, strict=True) if gradient is not None]
-        gradients = [gradient for gradient in gradients if gradient is not None]
+        totals: dict[int, tf.Tensor] = {}
+        for variable, gradient in zip(variables, gradients, strict=True):
+            if gradient is not None:  # a tied weight has one from each of its stages
+                totals[id(variable)] = totals[id(variable)] + gradient if id(variable) in totals else gradient
         if self._owners is not None:
-            gradients = self._all_or_none(self._owners.all_reduce_over_pipelines(gradients))
+            totals = self._owners.all_reduce_gradients(totals, variables)
+        variables = list({id(variable): variable for variable in variables if id(variable) in totals}.values())
+        gradients = [totals[id(variable)] for variable in variables]
+        if self._owners is not None:
+            gradients = self._all_or_none(gradients)
         set_step_number(self._model.optimizer, count)
         if variables and self._owners is not None:
             apply_reduced(self._model.optimizer, gradients, variables)

@@ -10,17 +10,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import types
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, finalize_layers, first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
-from tfdist.pipeline.layers.graph import layer_calls
+from tfdist.pipeline.layers.cloning import clone, Placement, refuse_sharing, sublayers
+from tfdist.pipeline.layers.graph import graph_of
 
-Placement = Callable[[str], AbstractContextManager[object]]
 _STATE = (keras.layers.Layer, tf.Variable, *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()))
 # What all layers have and users may change, under the names of Keras 3 and Keras 2.
 _SETTINGS = {"_trainable", "_supports_masking", "_dtype_policy", "_compute_dtype_object", "activity_regularizer"}
@@ -32,29 +31,12 @@ _OF_MODELS |= {"train_function", "train_tf_function", "test_function", "predict_
 
 def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
     """Copies a model, creating each layer's variables on the device that `devices` gives for its name."""
-    _check_sharing(model)
-
-    def from_config(layer: keras.layers.Layer) -> keras.layers.Layer:
-        device = devices.get(layer.name)
-        if device is None or not isinstance(layer, keras.layers.Layer):
-            return layer.__class__.from_config(layer.get_config())
-        with placing_on(device):
-            made = layer.__class__.from_config(layer.get_config())
-        build = made.build
-
-        @functools.wraps(build)  # Keras 3 looks at its arguments
-        def build_there(*args: object, **kwargs: object) -> object:
-            with placing_on(device):
-                return build(*args, **kwargs)
-
-        object.__setattr__(made, "build", build_there)
-        return made
-
-    copied = keras.models.clone_model(model, clone_function=from_config)
+    copied = clone(model, devices, placing_on)
     _match_losses(model, copied)
     for layer, copy in _top_level_pairs(model, copied):
         with placing_on(devices[layer.name]):
             _transfer(layer, copy)
+    _check_ties(model, copied)
     if not model.trainable:  # nothing of it is trained, whatever its layers say
         copied.trainable = False
     copy_weights(model, copied)
@@ -137,7 +119,7 @@ def _match_attribute(
 def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
     """By name; by position if a layer's config leaves its name out."""
     layers, others = (
-        {call.layer.name: call.layer for call in layer_calls(each) if isinstance(call.layer, keras.layers.Layer)}
+        {call.layer.name: call.layer for call in graph_of(each).calls if isinstance(call.layer, keras.layers.Layer)}
         for each in (model, copied)
     )
     if layers.keys() == others.keys():
@@ -147,8 +129,7 @@ def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[kera
 
 def _nested_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
     """A layer and its sublayers, each with its copy."""
-    ignored = (keras.layers.InputLayer, keras.metrics.Metric)
-    found = [[each for each in top._flatten_layers() if not isinstance(each, ignored)] for top in (layer, copy)]
+    found = [sublayers(layer), sublayers(copy)]
     kinds = [[type(each).__name__ for each in layers[1:]] for layers in found]
     if kinds[0] != kinds[1]:
         raise _not_copied(layer, f"has the sublayers {kinds[0]}, and its copy {kinds[1]}")
@@ -188,14 +169,12 @@ def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
     )
 
 
-def _check_sharing(model: keras.Model) -> None:
-    owners: dict[int, keras.layers.Layer] = {}
-    for layer in {id(call.layer): call.layer for call in layer_calls(model)}.values():
-        for variable in getattr(layer, "trainable_variables", ()):
-            owner = owners.setdefault(id(variable), layer)
-            if owner is not layer:
-                message = "Layers of a pipeline cannot share weights: merge them, or call one layer twice within one stage."
-                raise UnsupportedError(message, layer=layer.name, weight=variable_path(variable), owner=owner.name)
+def _check_ties(model: keras.Model, copied: keras.Model) -> None:
+    pairs, counterparts = _top_level_pairs(model, copied), dict[int, tf.Variable]()
+    for layer, copy in pairs:
+        variables = [pair for inner in _nested_pairs(layer, copy) for pair in _variable_pairs(*inner)]
+        untied = [variable for variable, other in variables if counterparts.setdefault(id(variable), other) is not other]
+        refuse_sharing(layer, untied, [each for each, _ in pairs])
 
 
 def _attributes_of(layer: keras.layers.Layer) -> dict[str, object]:

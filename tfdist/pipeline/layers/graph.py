@@ -2,39 +2,144 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3, keras_module
 from tfdist.errors import UnsupportedError
+
+
+@dataclasses.dataclass(eq=False)
+class Edge:
+    """A tensor of the graph. Keras's symbolic tensors would not tell two calls of a nested model apart."""
+
+    symbolic: keras.KerasTensor
 
 
 class LayerCall(NamedTuple):
     """One call of a layer in a model, or with Keras 3 of an operation, as the `+` of a residual."""
 
     layer: keras.layers.Layer
-    inputs: list[keras.KerasTensor]
-    outputs: list[keras.KerasTensor]
+    inputs: list[Edge]
+    outputs: list[Edge]
+    run: Callable[[list[tf.Tensor], bool | None], list[tf.Tensor]]  # (inputs, training) -> outputs
+    outer: str  # the name of the top-level layer that it is, or is part of
 
     @property
     def num_weights(self) -> int:
         return int(self.layer.count_params()) if isinstance(self.layer, keras.layers.Layer) else 0
 
 
-def layer_calls(model: keras.Model) -> list[LayerCall]:
-    """The calls of a Sequential or Functional model's layers, in topological order, without the inputs."""
-    functional = _functional(model)
-    if functional is None:
-        raise UnsupportedError(
-            "A pipeline needs a Functional model, or a Sequential one with an Input.", model=type(model).__name__
-        )
-    nodes = [node for depth in sorted(functional._nodes_by_depth, reverse=True) for node in functional._nodes_by_depth[depth]]
+class Graph(NamedTuple):
+    """The calls of a model's layers in topological order, between its inputs and outputs."""
+
+    calls: list[LayerCall]
+    inputs: list[Edge]
+    outputs: list[Edge]
+
+
+def has_graph(model: keras.layers.Layer) -> bool:
+    """Whether it is a Functional model, or a Sequential one with known inputs."""
+    return isinstance(model, keras.Model) and _functional(model) is not None
+
+
+def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
+    """The graph of a model; with `inline`, nested models are replaced by their layers wherever that computes the same."""
+    if not has_graph(model):
+        message = "A pipeline needs a Functional model, a Sequential one with an Input, or one that defines `pipeline_stages`."
+        raise UnsupportedError(message, model=type(model).__name__)
+    (inputs, outputs), by_depth = model_ends(model), _functional(model)._nodes_by_depth
+    edges, calls = {id(tensor): Edge(tensor) for tensor in inputs}, []
+    first = list(edges.values())
+    for node in (node for depth in sorted(by_depth, reverse=True) for node in by_depth[depth]):
+        layer, symbolic = node.operation if KERAS_3 else node.layer, tf.nest.flatten(node.outputs)
+        if isinstance(layer, keras.layers.InputLayer):
+            continue
+        taken = [edges[id(tensor)] for tensor in (node.input_tensors if KERAS_3 else node.keras_inputs)]
+        if inline and _can_inline(layer, node):
+            inner = graph_of(layer, inline=True)
+            head, made = inner.calls[0], inner.outputs
+            run = functools.partial(_enter, layer, node, inner)
+            calls.append(LayerCall(head.layer, taken, [*inner.inputs, *head.outputs], run, layer.name))
+            calls += [call._replace(outer=layer.name) for call in inner.calls[1:]]
+        else:
+            made = list(map(Edge, symbolic))
+            calls.append(LayerCall(layer, taken, made, functools.partial(_run, layer, node), layer.name))
+        edges.update(zip(map(id, symbolic), made, strict=True))
+    return Graph(calls, first, [edges[id(tensor)] for tensor in outputs])
+
+
+def _arguments(node: keras.src.ops.node.Node, tensors: list[tf.Tensor]) -> tuple[Sequence[object], dict[str, object]]:
     if KERAS_3:
-        calls = [LayerCall(node.operation, list(node.input_tensors), list(node.outputs)) for node in nodes]
-    else:
-        calls = [LayerCall(node.layer, tf.nest.flatten(node.keras_inputs), tf.nest.flatten(node.outputs)) for node in nodes]
-    return [call for call in calls if not isinstance(call.layer, keras.layers.InputLayer)]
+        return node.arguments.fill_in(dict(zip(map(id, node.input_tensors), tensors, strict=True)))
+    return node.map_arguments({key: [tensor] * len(tensors) for key, tensor in zip(node.flat_input_ids, tensors, strict=True)})
+
+
+def _run(
+    layer: keras.layers.Layer, node: keras.src.ops.node.Node, tensors: list[tf.Tensor], training: bool | None
+) -> list[tf.Tensor]:
+    args, kwargs = _arguments(node, tensors)
+    # Until Keras 3.15, a model's `training` overrides that of the call.
+    with_mode = getattr(keras_module("src.models.functional"), "operation_fn", None) if KERAS_3 else None
+    call = with_mode(layer, training=training) if with_mode else layer
+    return list((keras.tree if KERAS_3 else tf.nest).flatten(call(*args, **kwargs)))
+
+
+def _enter(
+    model: keras.Model, node: keras.src.ops.node.Node, graph: Graph, tensors: list[tf.Tensor], training: bool | None
+) -> list[tf.Tensor]:
+    """Converts inputs as a nested model's call does, and runs its first layer; returns the results of both."""
+    (x,), kwargs = _arguments(node, tensors)
+    masks = tf.nest.flatten(kwargs.get("mask"))
+    if KERAS_3 and kwargs.get("mask") is None:
+        masks = list(map(mask_of, tf.nest.flatten(x)))
+    if KERAS_3 and model._convert_input_args:
+        x = tf.nest.map_structure(lambda each: model.dtype_policy.convert_input(each, model.autocast, model.input_dtype), x)
+    inputs = inputs_of(model, x)
+    for tensor, mask in zip(inputs, masks, strict=False):
+        if mask is not None:
+            attach_mask(tensor, mask)
+    return [*inputs, *graph.calls[0].run([inputs[graph.inputs.index(edge)] for edge in graph.calls[0].inputs], training)]
+
+
+def _can_inline(model: keras.layers.Layer, node: keras.src.ops.node.Node) -> bool:
+    """Whether a call of a nested model does nothing but run its layers."""
+    if not has_graph(model) or any(
+        getattr(model, name, None) for name in ("activity_regularizer", "_remat_mode", "_callable_losses")
+    ):
+        return False
+    args, kwargs = (node.arguments.args, node.arguments.kwargs) if KERAS_3 else (node.call_args, node.call_kwargs)
+    layers = [call.layer for call in graph_of(model).calls]
+    return (
+        bool(layers)
+        and len(args) == 1
+        and sum(each is not None for each in tf.nest.flatten(args)) == len(model_ends(model)[0])
+        and all(value is None or name == "mask" for name, value in kwargs.items())
+        and all(is_keras_module(getattr(getattr(model, name), "__module__", "")) for name in ("call", "__call__", "compute_mask"))
+        and all(ids_of([model], kind) == ids_of(layers, kind) for kind in ("weights", "trainable_weights"))
+        and not any(type(layer).__name__ in ("AddLoss", "AddMetric") for layer in layers)
+        # A traced function would keep reading variables where they were before they moved to their stage.
+        and not any(isinstance(layer.call, tf.types.experimental.PolymorphicFunction) for layer in model._flatten_layers())
+    )
+
+
+def ids_of(layers: Iterable[keras.layers.Layer], kind: str) -> set[int]:
+    """Identifies the variables that layers list in an attribute such as "weights"; operations have none."""
+    return {id(variable) for layer in layers for variable in getattr(layer, kind, ())}
+
+
+def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
+    """The mask of a tensor: a Python attribute, which does not pass into or out of a traced function."""
+    return getattr(tensor, "_keras_mask", None)
+
+
+def attach_mask(tensor: tf.Tensor, mask: tf.Tensor) -> None:
+    """Lets the layers that are called with a tensor find a mask."""
+    tensor._keras_mask = mask
 
 
 def model_ends(model: keras.Model) -> tuple[list[keras.KerasTensor], list[keras.KerasTensor]]:

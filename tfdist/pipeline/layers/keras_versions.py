@@ -12,19 +12,19 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.pipeline.layers.graph import outputs_like
+from tfdist.pipeline.layers.group import LayerGroup
 
 
 def call_with_weights(
-    model: keras.Model, inputs: list[tf.Tensor], weights: list[tf.Tensor]
+    model: LayerGroup, inputs: list[tf.Tensor], weights: list[tf.Tensor]
 ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-    """A Functional model's outputs in training, and its layers' losses, with `weights` for its trainable variables."""
-    given = inputs if len(inputs) > 1 else inputs[0]
+    """A stage's outputs in training, and its layers' losses, with `weights` for its trainable variables."""
     if not KERAS_3:
         with _in_attributes(model, weights):
-            return list(tf.nest.flatten(model(given, training=True))), list(model.losses)
+            return list(tf.nest.flatten(model(inputs, training=True))), list(model.losses)
     variables = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
     before = [variable.read_value() for variable in variables]
-    outputs, after, losses = model.stateless_call(weights, before, given, training=True, return_losses=True)
+    outputs, after, losses = model.stateless_call(weights, before, inputs, training=True, return_losses=True)
     for variable, old, new in zip(variables, before, after, strict=True):
         if new is not old:
             variable.assign(new, read_value=False)
@@ -32,7 +32,7 @@ def call_with_weights(
 
 
 @contextlib.contextmanager
-def _in_attributes(model: keras.Model, weights: list[tf.Tensor]) -> Iterator[None]:
+def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None]:
     """Substitutes tensors for the variables in the attributes and regularizers of Keras 2 layers."""
     values = {id(variable): weight for variable, weight in zip(model.trainable_variables, weights, strict=True)}
     changed = []
@@ -47,7 +47,7 @@ def _in_attributes(model: keras.Model, weights: list[tf.Tensor]) -> Iterator[Non
         losses = attributes.get("_callable_losses")
         if losses:
             changed.append((attributes, "_callable_losses", losses))
-            attributes["_callable_losses"] = [_loss_with(each, values) for each in losses]
+            attributes["_callable_losses"] = [] if id(layer) in model.regularized else [_loss_with(each, values) for each in losses]
     try:
         yield
     finally:
@@ -115,20 +115,3 @@ def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> N
         model.compiled_loss.build(outputs)
     if model.compiled_metrics is not None and not model.compiled_metrics.built:
         model.compiled_metrics.build(outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1]))
-
-
-def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
-    """The mask of a tensor: a Python attribute, which does not pass into or out of a traced function."""
-    return getattr(tensor, "_keras_mask", None)
-
-
-def attach_mask(tensor: tf.Tensor, mask: tf.Tensor) -> None:
-    """Lets the layers that are called with a tensor find a mask."""
-    tensor._keras_mask = mask
-
-
-def accept_masks(model: keras.Model) -> None:
-    """Keeps Keras 3 from warning that a Functional model destroys the masks of its inputs: its layers do pass them on."""
-    if KERAS_3:
-        model.supports_masking = True
-        model.compute_mask = lambda inputs, previous_mask: None  # the default would attach them to outputs that have none

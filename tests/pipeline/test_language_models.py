@@ -1,0 +1,197 @@
+"""Nested models, tied embeddings, side inputs, masked losses and subclassed models."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.pipeline.test_masks import padded
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.references import once
+from tests.training import dense, some_data
+from tfdist import HierarchicalStrategy
+from tfdist._compat.variables import first_copy, unwrap
+from tfdist.errors import UnsupportedError
+from tfdist.pipeline import PipelineModel
+from tfdist.pipeline.balance import stage_starts
+from tfdist.pipeline.layers.graph import graph_of
+
+L = keras.layers
+TWO_STAGES = ["CPU:0"] * 2
+registered = keras.saving.register_keras_serializable(package="language_models")
+
+
+@registered
+class Reversible(L.Layer):
+    """Embeds and masks tokens, or gives logits."""
+
+    def build(self, shape):
+        start = keras.initializers.RandomNormal(0, 0.5, seed=1)
+        self.table = self.add_weight(name="table", shape=(9, 4), initializer=start, regularizer=keras.regularizers.L2(0.01))
+        self.built = True
+
+    def call(self, x, reverse=False):
+        found = tf.matmul(x, self.table, transpose_b=True) if reverse else tf.gather(self.table, x)
+        found._keras_mask = getattr(x, "_keras_mask", None) if reverse else tf.not_equal(x, 0)
+        return found
+
+    def compute_mask(self, inputs, mask=None):
+        return None
+
+
+@registered
+class Gate(L.Layer):
+    def call(self, x, gate):
+        found = x * gate[..., None]
+        found._keras_mask = getattr(x, "_keras_mask", None)
+        return found
+
+    def compute_mask(self, inputs, mask=None):
+        return None
+
+
+class Head(L.Layer):
+    def __init__(self, embedding, **kwargs):
+        super().__init__(**kwargs)
+        self.embedding = L.deserialize(embedding) if isinstance(embedding, dict) else embedding
+        self.supports_masking = True
+
+    def build(self, shape):
+        pass
+
+    def call(self, x):
+        return self.embedding(x, reverse=True)
+
+    def get_config(self):
+        return {"name": self.name, "embedding": keras.saving.serialize_keras_object(self.embedding)}
+
+
+def inputs():
+    return {"tokens": keras.Input((None,), dtype="int32", name="tokens"), "gate": keras.Input((None,), name="gate")}
+
+
+def language_model(*, has_head=False):
+    inner, outer, embedding = inputs(), inputs(), Reversible(name="embedding")
+    x = dense(4, 2, activation="tanh")(embedding(inner["tokens"]))
+    x = keras.Model(inner, dense(4, 3)(Gate(name="gated")(x, gate=inner["gate"])))(outer)
+    return keras.Model(outer, Head(embedding)(x) if has_head else embedding(x, reverse=True))
+
+
+class Subclassed(keras.Model):
+    """Computes what `language_model` does, and then `last`."""
+
+    def __init__(self, last=lambda self, x, training: x):
+        super().__init__()
+        self.embedding, self.first, self.gate, self.second = (
+            Reversible(),
+            dense(4, 2, activation="tanh"),
+            Gate(name="gated"),
+            dense(4, 3),
+        )
+        self.last, self.dropout = last, L.Dropout(0.5)
+
+    def call(self, x, training=None):
+        x = self.second(self.gate(self.first(self.embedding(x["tokens"])), gate=x["gate"]), training=training)
+        return self.embedding(self.last(self, x, training), reverse=True)
+
+    def pipeline_stages(self):
+        return [self.embedding, self.first, self.gate, self.second]
+
+    def pipeline_inputs(self):
+        return inputs()
+
+
+def trained(model):
+    tokens, (gate, weights) = padded()[0], np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32")
+    data = {"tokens": tokens, "gate": gate}, np.roll(tokens, 1, axis=1)
+    loss, accuracy = keras.losses.SparseCategoricalCrossentropy(from_logits=True), keras.metrics.SparseCategoricalAccuracy()
+    model.compile(keras.optimizers.SGD(0.1, momentum=0.9), loss, weighted_metrics=[accuracy])
+    history = fit(model, data, sample_weight=weights, batch_size=8)
+    plain = model.unpipelined() if isinstance(model, PipelineModel) else model
+    return [history["loss"], history[accuracy.name], *plain.get_weights()]
+
+
+def expected():
+    return once("language model", lambda: trained(language_model()))
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(4, 1, "mpi"))
+def test_tied_embeddings_and_a_masked_loss_over_ranks():
+    plain, strategy = expected(), HierarchicalStrategy(pipelined=2)
+    with strategy.scope():
+        model = PipelineModel(language_model(), schedule="gpipe", microbatches=2)
+        assert_close(trained(model), plain)
+    if strategy.is_chief and len(strategy.devices) == 2:
+        assert [first_copy(unwrap(each)).device[-5:] for each in model.model.weights[:2]] == ["CPU:0", "CPU:1"]
+
+
+@pytest.mark.parametrize("build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"])
+def test_tied_embeddings_and_a_masked_loss(build):
+    model = PipelineModel(build(), TWO_STAGES, "gpipe", 2, [2, 3])
+    assert model._hidden.cut.output_masks
+    assert_close(trained(model), expected())
+
+
+def test_asynchronous_schedules_refuse_tied_stages():
+    with refused(UnsupportedError, layer="embedding", stages=(0, 1)):
+        PipelineModel(language_model(), TWO_STAGES, "stash", balance="parameters")
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        lambda self, x, training: 2 * x,
+        lambda self, x, training: self.dropout(x),
+        lambda self, x, training: self.first(x) if training else x,
+        lambda self, x, training: self.first(x, training=False),
+        lambda self, x, training: self.add_loss(x) or x,
+    ],
+    ids=["operation", "unlisted", "branch", "mode", "loss"],
+)
+def test_stages_that_differ_from_call_are_refused(last):
+    model = Subclassed(last)
+    with refused(UnsupportedError, model="Subclassed", difference=...):
+        PipelineModel(model, TWO_STAGES, "gpipe")
+    assert type(model.first) is L.Dense
+
+
+def block(seed):
+    return keras.Sequential([keras.Input((6,)), dense(6, seed, name="same", activation="tanh"), dense(6, seed + 1)])
+
+
+def twice():
+    x, shared = keras.Input((6,)), block(1)
+    return keras.Model(x, dense(1, 5)(block(3)(shared(shared(x)))))
+
+
+def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
+    data, plain, model = some_data(rows=8), compiled(twice()), compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6]))
+    np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
+    model.save(path := str(tmp_path / "model.keras"))
+    loaded, top_level = keras.models.load_model(path), PipelineModel(twice(), TWO_STAGES, balance=[2, 2])
+    assert loaded.get_config()["balance"] == [1, 6]
+    assert [len(part.model.weights) for part in top_level._hidden.cut.parts] == [4, 6]
+    top_level.compile_from_config(model.get_compile_config())
+    top_level.load_weights(path)
+    for each in (loaded, top_level):
+        assert_close(each.unpipelined().get_weights(), plain.get_weights())
+
+
+def test_the_balance_avoids_cuts_that_would_be_refused():
+    model = twice()
+    assert stage_starts(model, 2, "parameters", may_tie=True) == [0, 3]
+    assert stage_starts(model, 2, "parameters") == [0, 4]
+    model.layers[1].trainable = False
+    assert stage_starts(model, 2, "parameters", must_train=True) == [0, 5]
+
+
+def test_nested_models_that_do_more_than_their_layers_stay_whole():
+    class Doubled(keras.Sequential):
+        def call(self, inputs, training=None, mask=None):
+            return 2 * super().call(inputs)
+
+    x = keras.Input((6,))
+    model = keras.Model(x, Doubled([keras.Input((6,)), dense(6, 1), dense(6, 2)])(block(1)(x, training=False)))
+    assert len(graph_of(model, inline=True).calls) == 2

@@ -1,0 +1,39 @@
+"""Reads the batches that `fit` gives a pipeline."""
+
+import itertools
+from collections.abc import Iterator
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.integration.fit.loop import steps_of_execution
+from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.pipeline.stages import Batch
+
+
+class BatchReader:
+    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with the last."""
+
+    def __init__(self, owners: StageRanks | None) -> None:
+        self._owners = owners
+        self._ahead: tuple[object, Iterator[tuple[object, object]]] = None, iter(())
+
+    def read(self, iterator: Iterator[object], strategy: tf.distribute.Strategy) -> tuple[list[Batch], bool]:
+        """The batches of one execution, and whether the epoch ends with them."""
+        count, is_last = steps_of_execution()
+        if is_last is not None:
+            return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
+        if self._ahead[0] is not iterator:
+            self._ahead = iterator, itertools.pairwise(itertools.chain(iterator, [None]))  # each with the next
+        found = list(itertools.islice(self._ahead[1], count))
+        if not found:
+            raise StopIteration
+        return [self._unpack(batch, strategy) for batch, _ in found], found[-1][1] is None
+
+    def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
+        local, owners = strategy.experimental_local_results, self._owners
+        if owners is not None and owners.place == 0 and strategy.check_input != "off":
+            # Only the batches of the first stages are trained on, each pipeline taking a shard.
+            strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+        return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))

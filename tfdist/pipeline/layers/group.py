@@ -1,0 +1,64 @@
+"""Consecutive calls of a model's graph as one layer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist.pipeline.layers.graph import Graph, ids_of
+
+
+class LayerGroup(keras.layers.Layer):
+    """Runs a graph from a list of inputs to a list of outputs; unlike in a Functional model, names of layers may repeat.
+
+    Attributes:
+        regularized: The ids of the layers and weights of the `earlier` groups, which add the regularization of tied weights.
+    """
+
+    _graph: Graph
+    regularized: set[int]
+
+    def __init__(self, graph: Graph, earlier: Sequence[LayerGroup] = ()) -> None:
+        super().__init__(name=f"stage_{len(earlier)}", dtype="float32", autocast=False)
+        self.layers = list(
+            {id(call.layer): call.layer for call in graph.calls if isinstance(call.layer, keras.layers.Layer)}.values()
+        )
+        regularized = ids_of(earlier, "weights") | {id(layer) for group in earlier for layer in group._flatten_layers()}
+        vars(self).update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
+        self._convert_input_args, self._allow_non_tensor_positional_args, self.built = False, True, True
+
+    def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
+        tensors = dict(zip(self._graph.inputs, tf.nest.flatten(inputs), strict=True))
+        if KERAS_3:  # `stateless_call` opens none, and a layer's second call would clear the losses of its first
+            self._get_call_context().training = training
+        try:
+            for call in self._graph.calls:
+                tensors.update(zip(call.outputs, call.run([tensors[edge] for edge in call.inputs], training), strict=False))
+        finally:
+            if KERAS_3:
+                self._maybe_reset_call_context()
+        return [tensors[edge] for edge in self._graph.outputs]
+
+    vars(call)["autograph_info__"] = None  # `do_not_convert` would turn AutoGraph off for the layers too
+
+    def compute_mask(self, inputs: object, mask: object = None) -> None:
+        """Leaves the masks that the layers have attached."""
+
+    def _get_regularization_losses(self) -> list[tf.Tensor]:
+        weights = [weight for weight in self.trainable_weights if weight.regularizer is not None]
+        losses = zip(weights, super()._get_regularization_losses(), strict=True)
+        return [loss for weight, loss in losses if id(weight) not in self.regularized]
+
+
+def state_of(top: keras.layers.Layer) -> list[tf.Variable]:
+    """The variables that a forward pass may change, such as statistics and seeds; not frozen or quantized weights."""
+    found = []
+    for layer in top._flatten_layers() if isinstance(top, keras.layers.Layer) else ():
+        if not getattr(layer, "quantization_mode", None):
+            frozen = ids_of([layer], "_trainable_variables" if KERAS_3 else "_trainable_weights")
+            others = layer._non_trainable_variables if KERAS_3 else layer._non_trainable_weights
+            found += [each for each in others if id(each) not in frozen and hasattr(each, "assign")]
+        found += [generator.state for generator in getattr(layer, "_seed_generators", ())]
+    return found

@@ -1,0 +1,51 @@
+"""Copies a model onto the devices of its stages."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist.errors import InvalidArgumentError, UnsupportedError
+from tfdist.pipeline.cut import Cut, cut
+from tfdist.pipeline.layers.cloning import move
+from tfdist.pipeline.layers.copying import copy_on_devices
+from tfdist.pipeline.layers.graph import graph_of
+from tfdist.pipeline.stage_ranks import StageRanks
+
+
+def place_stages(
+    model: keras.Model, starts: Sequence[int], devices: Sequence[str], owners: StageRanks | None, *, inline: bool, may_tie: bool
+) -> tuple[keras.Model, Cut, list[int]]:
+    """Returns a copy of the model, its cut, and the number of layers of each stage.
+
+    The copy keeps its nested models, so that saved weights do not depend on the cut.
+    """
+    if len(starts) != len(devices):
+        message = "All ranks of a pipeline need the same number of devices."
+        raise InvalidArgumentError(message, stages_of_rank_0=len(starts), stages=len(devices))
+    calls = graph_of(model, inline=inline).calls
+    sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
+    # The stages of other ranks stay off this rank's devices, and so at first does a layer that spans devices.
+    own = range(len(devices)) if owners is None else owners.stages(len(devices))
+    homes = [device if k in own else "CPU:0" for k, device in enumerate(devices) for _ in range(sizes[k])]
+    device_of: dict[str, str] = {}
+    for call, home in zip(calls, homes, strict=True):
+        if device_of.setdefault(call.outer, home) != home:
+            device_of[call.outer] = "CPU:0"
+    # In the scope of a strategy with one replica a process, all variables would be on that replica's device.
+    copied = copy_on_devices(model, device_of, getattr(tf.distribute.get_strategy().extended, "placing_on", tf.device))
+    found = cut(copied, starts, inline=inline, may_tie=may_tie)
+    first_use = {id(each): (each, devices[k]) for k in reversed(own) for each in found.parts[k].model.variables}
+    for variable, device in first_use.values():
+        if hasattr(variable, "assign"):  # Keras 2 lists lookup tables too
+            move(variable, device)
+    if owners is not None:
+        for stage, part in enumerate(found.parts):
+            if not part.model.trainable_variables:
+                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or give `balance` as a list."
+                raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers])
+        owners.assign([part.model.variables for part in found.parts])
+    return copied, found, sizes
