@@ -86,6 +86,7 @@ class Resumption:
             self._restore(has_metrics=True)
 
     def _restore(self, *, has_metrics: bool) -> None:
+        self._runner.weights.reshard(training_variables(self._model))  # or what a callback has assigned would replace the shards
         self._runner.state.restore(self._values)
         self._runner.state.load_features(self._model, self._state)
         self.restore_callbacks()

@@ -58,7 +58,7 @@ def train(folder: str) -> None:
     def replace_slowly(source, target):
         """Gives others the time to kill this rank, which has written half of what it saves."""
         if str(target).endswith(".tfdist"):
-            print("saves", file=log)
+            log.write("saves\n")  # from another thread than the steps, so each line is one write
             time.sleep(0.05)
         replace(source, target)
 
@@ -69,7 +69,7 @@ def train(folder: str) -> None:
             self.model.optimizer.learning_rate = float(self.model.optimizer.learning_rate) * 0.98
 
         def on_train_batch_end(self, batch, logs=None):
-            print("step", strategy.size, file=log)
+            log.write(f"step {strategy.size}\n")
             time.sleep(0.02 if number >= 0 else 0)
 
     keras.utils.set_random_seed(3)
@@ -176,7 +176,7 @@ class Job:
         begun, end_s = {log: log.stat().st_size for log in self.folder.glob("*.log")}, time.monotonic() + 5
         while time.monotonic() < end_s and self.process.poll() is None:
             for log, size in begun.items():
-                if log.read_text()[size:].endswith("saves\n"):
+                if "saves\n" in log.read_text()[size:]:  # steps go on meanwhile
                     if self.trained()[1:]:
                         kill(int(log.read_text().split("\n")[0]))
                     return

@@ -132,6 +132,12 @@ def test_only_our_old_files_are_removed_and_only_after_the_folder_is_synced(tmp_
     assert sorted(os.listdir(tmp_path)) == ["epoch-000002.tfdist", "epoch-000009.tfdist", "notes.tmp"]
 
 
+def test_files_that_users_name_by_epoch_stay():
+    theirs = ["epoch-000001.weights.h5.tmp", ".epoch-000001.csv.tmp", "epoch-000001.shard", "epoch-000001.predictions.0.shard"]
+    ours = ["epoch-000001.0f-1.2.shard", ".epoch-000001.0f-1.2.shard.ab.tmp", "..epoch-000001.tfdist.0f-1.0.tmp.ab.tmp"]
+    assert checkpoint_file.leftovers(theirs + ours, []) == ours
+
+
 def test_a_failed_read_is_never_taken_for_damage(tmp_path, monkeypatch):
     for epoch in (1, 2):
         faults.save_epoch(tmp_path, epoch)

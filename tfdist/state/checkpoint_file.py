@@ -25,6 +25,8 @@ About: TypeAlias = dict[str, Any]
 _ABOUT = "__about__.npy"  # as in earlier formats, so that their readers say that this one is newer
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"
+_SHARD = r"[0-9a-f-]+\.\d+\.shard"
+_LEFTOVER = rf"{_STEM}\.(tmp|{_SHARD})|\.+{_STEM}\.(tfdist|{_SHARD})\..+\.tmp"  # users may name their files by epoch too
 
 
 class Shard(NamedTuple):
@@ -97,7 +99,7 @@ def committed(names: Iterable[str]) -> list[str]:
 def leftovers(names: Iterable[str], kept: Iterable[str]) -> list[str]:
     """Our temporary files, and the shards that belong to none of the `kept` checkpoints."""
     stems = {name.partition(".")[0] for name in kept}
-    ours = [name for name in names if re.fullmatch(rf"\.?{_STEM}(\..+)?\.(tmp|shard)", name)]
+    ours = [name for name in names if re.fullmatch(_LEFTOVER, name)]
     return [name for name in ours if name.endswith(".tmp") or name.partition(".")[0] not in stems]
 
 

@@ -29,7 +29,8 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
     """This rank's shards of the variables of a model and its built optimizers; all ranks must call it.
 
     The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays stacked by rank, "pending3" for each
-    replica's accumulated gradients, and, with several optimizers, "trained0" ... for the weights that each was built with.
+    replica's accumulated gradients (empty after an update), and, with several optimizers, "trained0" ... for the weights that each
+    was built with.
     """
     several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
     state = {f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int)) for n, each in several if hasattr(each, "build")}
@@ -41,6 +42,8 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
         if placement is ACCUMULATED and is_accumulating and len(copies(variable)) == group.world.num_local:
             pending = np.stack([copy.numpy() for copy in copies(variable)])
             state[f"pending{index}"] = Shard(pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group))
+        elif placement is ACCUMULATED:
+            state[f"pending{index}"] = Shard.whole(np.zeros(0))
     return state
 
 
@@ -70,11 +73,12 @@ def load_variables(model: keras.Model, checkpoint: Checkpoint, group: ProcessGro
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
             continue
+        if f"pending{index}" in checkpoint.shapes and (placement_of(variable) is REPLICATED or placement_of(variable).is_sharded):
+            set_placement([variable], ACCUMULATED)  # the first step does so too late: all ranks would have rank 0's by then
         load_variable(variable, checkpoint, group, *saved_by(checkpoint.shapes, index), keeps_local_state=keeps_local_state)
         if checkpoint.shapes.get(f"pending{index}", ())[:1] == (group.world.num_replicas,):
             pending = checkpoint.read(f"pending{index}", _replica_span(variable, group))
-            if placement_of(variable) in (REPLICATED, ACCUMULATED):
-                set_placement([variable], ACCUMULATED)  # or rank 0's would be broadcast before the first step
+            if placement_of(variable) is ACCUMULATED:
                 for copy, values in zip(copies(variable), pending.reshape(len(copies(variable)), *variable.shape), strict=True):
                     copy.assign(values)
 
