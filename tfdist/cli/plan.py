@@ -1,4 +1,4 @@
-"""`tfdist plan`: predicts the cost of all-reducing a model's gradients."""
+"""`tfdist plan`: predicts the cost of all-reducing a model's gradients, and the memory of each rank."""
 
 import importlib.util
 import json
@@ -12,12 +12,14 @@ import typer
 
 from tfdist._compat.deprecated import warn_of_fusion_bytes
 from tfdist.cli import reports
+from tfdist.cli.memory_report import memory_report, read_layers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network
 from tfdist.cluster.launch import read_launch
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import Job
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
+from tfdist.plans.memory import Limits, Training, weights_of
 
 
 def _deprecated_fusion_bytes(context: typer.Context, value: int) -> int:
@@ -44,12 +46,16 @@ def plan(
         typer.Option("--spread-s", min=0, help="The standard deviation of --step-s; else 0.01, or a tenth of it if that is less."),
     ] = None,
     advised: Annotated[bool, typer.Option("--advise", help="Recommend a setting, for steps of --step-s.")] = False,
-    hosts: Annotated[int | None, typer.Option(min=1, max=1024, help="Hosts, for --advise and --pipeline; else 2.")] = None,
-    memory_gb: Annotated[float | None, typer.Option(min=0.001, help="Memory per host, for --advise.")] = None,
-    slots: Annotated[int | None, typer.Option(min=0, help="For --advise: optimizer state values per weight; else 2.")] = None,
+    hosts: Annotated[int | None, typer.Option(min=1, max=1024, help="For --advise, --memory and --pipeline; else 2.")] = None,
+    memory_gb: Annotated[float | None, typer.Option(min=0.001, help="Free memory per host, for --advise and --memory.")] = None,
+    slots: Annotated[int | None, typer.Option(min=0, help="Optimizer state values per weight; else 2, as for Adam.")] = None,
     pipeline: Annotated[bool, typer.Option(help="Report the step time of each pipeline layout instead.")] = False,
-    batch_size: Annotated[int, typer.Option(min=1, help="The global batch size, for --pipeline.")] = 256,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, in seconds.")] = False,
+    batch_size: Annotated[int, typer.Option(min=1, help="The global batch size, for --pipeline and --memory.")] = 256,
+    memory: Annotated[bool, typer.Option(help="Report the memory of a rank with each kind of sharding instead.")] = False,
+    device_memory_gb: Annotated[float | None, typer.Option(min=0.001, help="Free memory per GPU, for --memory.")] = None,
+    sequence_length: Annotated[int | None, typer.Option(min=1, help="For --memory: the size of unknown input dimensions.")] = None,
+    lora_rank: Annotated[int | None, typer.Option(min=1, help="For --memory: enable LoRA on a KerasHub backbone.")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, in seconds and bytes.")] = False,
     plot: Annotated[pathlib.Path | None, typer.Option(help="Where to plot the predictions (needs matplotlib).")] = None,
     fusion_bytes: Annotated[int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)] = DEFAULT_FUSION_BYTES,
 ) -> None:
@@ -60,12 +66,12 @@ def plan(
     The network is measured between the ranks of the job that runs the command: tfdist run -H a,b tfdist plan ResNet50.
     """
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
-    step_s, num_hosts = given_step_s or 0.1, hosts or 2
+    step_s, num_hosts, num_slots = given_step_s or 0.1, hosts or 2, 2 if slots is None else slots
     spread_s = min(0.01, step_s / 10) if given_spread_s is None else given_spread_s
     sections: dict[str, reports.Report] = {}
     try:
         check_model(model)
-        for number in (gbit_per_s, mtbf_h, checkpoint_s, restart_s, pause_s, step_s, spread_s, memory_gb):
+        for number in (gbit_per_s, mtbf_h, checkpoint_s, restart_s, pause_s, step_s, spread_s, memory_gb, device_memory_gb):
             if not math.isfinite(number or 0):
                 raise InvalidArgumentError("The options take finite numbers.", value=number)
         launch = read_launch(os.environ)
@@ -75,8 +81,13 @@ def plan(
         if plot is not None and importlib.util.find_spec("matplotlib") is None:
             raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
         for_advice = {"--hosts": None if pipeline else hosts, "--memory-gb": memory_gb, "--slots": slots}
-        if not advised and (unused := [name for name, value in for_advice.items() if value is not None]):
-            raise InvalidArgumentError("These options have no effect without --advise.", options=unused)
+        for_memory = {"--device-memory-gb": device_memory_gb, "--sequence-length": sequence_length, "--lora-rank": lora_rank}
+        for needed, is_given, options in (
+            ("--memory or --advise", memory or advised, for_advice),
+            ("--memory", memory, for_memory),
+        ):
+            if not is_given and (unused := [name for name, value in options.items() if value is not None]):
+                raise InvalidArgumentError(f"These options have no effect without {needed}.", options=unused)
         found = read_network(network, gbit_per_s) if network else find_network(gbit_per_s)
         exchange_s = 0.0
         if advised and not network:  # a collective, so it comes before the other ranks return
@@ -85,7 +96,17 @@ def plan(
             exchange_s = measure_exchange(step_s)
         if found.rank:
             return
-        shapes = gradient_shapes(model)
+        shapes = []
+        if memory:
+            layers, caveats = read_layers(model, sequence_length, lora_rank)
+            training = Training(layers, batch_size, num_slots, num_hosts, devices_per_host, fusion_bytes)
+            limits = Limits(memory_gb and memory_gb * 1e9, device_memory_gb and device_memory_gb * 1e9)
+            sections["memory"] = memory_report(training, limits, max_devices, caveats)
+            shapes = [each.shape for each in weights_of(layers) if each.is_trainable]
+        if not memory or model.endswith(".json"):
+            shapes = gradient_shapes(model)
+        if not shapes and not pipeline:
+            raise InvalidArgumentError("The model has no trainable weights: unfreeze some before saving it.", model=model)
         if pipeline:
             sections["layouts"] = reports.layouts(model, batch_size, num_hosts, devices_per_host, found.network, given_step_s)
     except (OSError, RuntimeError, ValueError) as error:
@@ -95,7 +116,7 @@ def plan(
     sizes_bytes = gradient_bytes(shapes)
     buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
     bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
-    if not pipeline or sync or plot:  # for thousands of ranks it takes half a minute
+    if not (pipeline or memory) or sync or plot:  # for thousands of ranks it takes half a minute
         reduce_s = reports.predict_all_reduce(bucket_bytes, found.network, devices_per_host, max_devices)
         about = f"{model}: {len(sizes_bytes)} gradients, {sum(sizes_bytes) / 1e6:.3g} MB"
         sections["predicted_s"] = reports.all_reduce(reduce_s, found.network, devices_per_host, about)
@@ -104,7 +125,7 @@ def plan(
     if sync:
         sections["sync"] = reports.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
     if advised:
-        job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, 2 if slots is None else slots, exchange_s)
+        job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots, exchange_s)
         sections["advice"] = reports.advice(job, shapes, found.network, memory_gb and memory_gb * 1e9)
     if plot is not None:
         reports.draw(reduce_s, model, plot)
@@ -120,5 +141,5 @@ def plan(
         rich.console.Console().print(report.table)
         for remark in report.remarks:
             typer.echo(remark)
-    if found.remark:
+    if found.remark and set(sections) != {"memory"}:
         typer.echo(found.remark)

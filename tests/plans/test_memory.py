@@ -1,0 +1,109 @@
+"""The memory estimate. To print its errors against benchmarks/memory.py: python -m tests.plans.test_memory"""
+
+import json
+import pathlib
+import re
+
+import pytest
+
+from tfdist.plans.memory import estimate_options, estimate_pipeline, fewest_hosts, Layer, Limits, Size, Training, Weight
+
+STORED = json.loads((pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "memory.json").read_text())["cases"]
+MEASURED = {name: case for name, case in STORED.items() if "peak_mb" in case}  # a job that exceeded its limit has no peak
+SLOTS = {"sgd": 0, "rmsprop": 1, "adagrad": 1, "adam": 2, "adamw": 2}
+KERNEL = 4 * 2048**2
+
+
+def dense(layers, width):
+    return [Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)] * (1 if k else 2)) for k in range(layers)]
+
+
+def kernels(count, **kwargs):
+    return [Layer([Weight((2048, 2048), **kwargs)], [Size(1000)]) for _ in range(count)]
+
+
+def table(rows):
+    return [Layer([Weight((rows, 64), is_embedding=True, lookups=[Size(256)])], [Size(256)])]
+
+
+def options(layers, batch_size=8, slots=2, hosts=1, ranks_per_host=4):
+    return {each.write: each for each in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))}
+
+
+def estimate_of(name, batch_size=8):
+    kind, shape, *rest = name.split(", ")
+    count, width = map(int, shape.split(" x "))
+    ranks = int(re.match(r"\d*", rest[-1])[0] or 1)
+    if kind == "startup":
+        return options(table(count), batch_size, 0, 1, ranks)[""]
+    return options(dense(count, width), batch_size, SLOTS[rest[0]], 1, ranks)["" if rest[1] == "replicated" else f"{rest[1]}=True"]
+
+
+def compare(name, case, batch_size=8):
+    """The estimated and the measured MB of the fullest rank."""
+    estimate = estimate_of(name, batch_size)
+    in_fit = max(max(peaks) for phase, peaks in case["peak_mb"].items() if phase != "after fit")
+    return {"until fit ends": (estimate.training_bytes / 1e6, in_fit), "overall": (estimate.cpu_bytes / 1e6, case["highest_mb"])}
+
+
+@pytest.mark.parametrize("name", STORED)
+def test_the_estimate_is_within_15_percent_of_the_benchmark(name):
+    if name not in MEASURED:
+        assert estimate_of(name).cpu_bytes / 1e6 > 0.85 * STORED[name]["limit_mb"]
+        return
+    for estimated, measured in compare(name, STORED[name]).values():
+        assert estimated == pytest.approx(measured, rel=0.15)
+
+
+def test_what_each_option_divides():
+    found = options(kernels(8), batch_size=17, hosts=2, ranks_per_host=2)
+    assert [(name, *(size / KERNEL for size in each.step_bytes[:3])) for name, each in found.items()] == [
+        ("", 8, 8, 16),
+        ("shard_optimizer='hosts'", 8, 8, 8),
+        ("shard_optimizer=True", 8, 8, 4),
+        ("shard_weights='hosts'", 4, 4 + 2, 8),
+        ("shard_weights=True", 2, 2 + 2, 4),
+    ]
+    assert {each.step_bytes.activations for each in found.values()} == {(8 + 2) * 5 * 1000}
+    assert found["shard_weights=True"].host_bytes - found[""].host_bytes == 8 * KERNEL
+    assert list(options(kernels(8), ranks_per_host=1)) == [""]
+
+
+def test_owners_have_whole_variables_unless_one_exceeds_a_fair_share():
+    assert [options(kernels(count))["shard_optimizer=True"].step_bytes.optimizer_state / KERNEL for count in (5, 1)] == [4, 0.5]
+
+
+def test_the_state_that_is_gathered_after_fit_must_fit():
+    assert options(kernels(64), ranks_per_host=16)["shard_optimizer=True"].device_bytes == 3 * 64 * KERNEL
+
+
+def test_tied_frozen_and_quantized_weights():
+    layers = kernels(1) * 2 + kernels(1, is_trainable=False) + kernels(4, is_trainable=False, is_float=False, itemsize=1)
+    assert options(layers)[""].step_bytes[:3] == (3 * KERNEL, KERNEL, 2 * KERNEL)
+    assert options(layers)["shard_weights=True"].step_bytes.weights == 1.5 * KERNEL
+
+
+def test_a_table_is_never_gathered_and_its_gradient_is_sparse():
+    for name, each in options(table(10**6), slots=0).items():
+        assert each.step_bytes[:2] == (64e6 if name else 256e6, 2 * 8 * 256)
+        assert each.step_bytes.buffers < 5e6
+
+
+def test_a_pipeline_is_as_large_as_its_fullest_stage():
+    found = estimate_pipeline(Training(kernels(4), 8, 2, 1, 2), [0, 1])
+    assert found.step_bytes[:4] == ((4 + 3) * KERNEL, 6 * KERNEL, 6 * KERNEL, 3 * 8000 + 2 * 4000)
+    assert found.host_bytes - found.runtime_bytes == 9 * KERNEL
+
+
+def test_the_fewest_hosts():
+    job, limits = Training(kernels(64), 8, 2, 1, 2), Limits(device_bytes=0.5e9)
+    first = next(hosts for hosts in range(1, 99) if limits.cheapest(estimate_options(job._replace(hosts=hosts)), 2))
+    assert fewest_hosts(job, limits, 4096)[0] == fewest_hosts(job, limits, 2 * first)[0] == first > 2
+    assert fewest_hosts(job, limits, 2 * first - 1) is None
+    assert fewest_hosts(job, limits._replace(host_bytes=2 * 64 * KERNEL), 4096) is None  # each rank builds the whole model
+
+
+if __name__ == "__main__":
+    for name, case in MEASURED.items():
+        errors = [f"{span} {ours:.0f} for {real} MB ({ours / real - 1:+.1%})" for span, (ours, real) in compare(name, case).items()]
+        print(f"{name}: {'; '.join(errors)}")

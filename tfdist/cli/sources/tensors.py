@@ -1,0 +1,141 @@
+"""Finds the weights and saved activations of a model by tracing its forward and backward pass, which never run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, model_variables, unwrap, variable_path
+from tfdist.cli.sources.gradients import load_model
+from tfdist.errors import InvalidArgumentError
+from tfdist.plans.memory import Layer, Size, Weight
+
+_VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
+_SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
+_PRIMES = (211, 223, 227, 229, 233, 239, 241)  # as a batch size, one shows which tensors grow with the batch
+_BACKWARD = "tfdist_backward"
+
+
+def trace_layers(name: str, sequence_length: int | None = None, lora_rank: int | None = None) -> tuple[list[Layer], list[str]]:
+    """The layers of a model in the order in which they run, and remarks on what could not be counted."""
+    with tf.device("CPU:0"):  # it may not fit into a GPU
+        model = load_model(name)
+        backbone = getattr(model, "backbone", model)
+        if lora_rank and not hasattr(backbone, "enable_lora"):
+            raise InvalidArgumentError("--lora-rank needs a KerasHub model; files of others keep their layers' LoRA.", model=name)
+        if lora_rank:
+            backbone.enable_lora(lora_rank)
+        layers, remarks = layers_of(model, sequence_length)
+    if hasattr(backbone, "enable_lora") and not lora_rank:
+        remarks.append("A KerasHub file does not record LoRA (give --lora-rank), nor single frozen layers of its backbone.")
+    return layers, remarks
+
+
+def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[list[Layer], list[str]]:
+    """The same for a model in memory; `sequence_length` stands for each unknown dimension of a sample."""
+    variables = {id(first_copy(unwrap(each)).handle): each for each in model_variables(model)}
+    if not variables or not getattr(model, "inputs", None):
+        raise InvalidArgumentError("--memory needs a model with weights that was built from a `keras.Input`.", model=model.name)
+    shapes = [tuple(each.shape) for each in model.inputs]
+    if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
+        message = "Give --sequence-length if, and only if, a sample has a dimension of unknown size."
+        raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
+    sizes = [size or sequence_length or 1 for each in (*model.inputs, *variables.values()) for size in each.shape]
+    samples = shapes[0][0] or min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
+    function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
+    graph, operations = function.graph, function.graph.get_operations()
+    forward = operations[: operations.index(graph.get_operation_by_name(_BACKWARD))]
+    saved = _saved(operations[len(forward) :], graph.outputs)
+
+    handles = {id(outer): inner for outer, inner in graph.captures if id(outer) in variables}
+    trained = set(map(id, model.trainable_variables))
+    owners = {id(variable): layer for layer in _leaves(model) for variable in layer.variables}
+    weights = {key: _weight(each, id(each) in trained, handles.get(key), samples) for key, each in variables.items()}
+    keys = {inner.name: key for key, inner in handles.items()}
+    layers, owner, unknown = [Layer([], [])], None, 0
+    for op in forward:
+        for key in [keys[tensor.name] for tensor in op.inputs if tensor.name in keys]:
+            previous, owner = owner, owners.get(id(variables[key]), owner)
+            layers += [Layer([], [])] if previous is not None and owner is not previous else []
+            layers[-1].weights.append(weights[key])
+        for tensor in op.outputs if op.type not in ("ReadVariableOp", "Const") else ():
+            if tensor.name in saved and tensor.dtype != tf.resource and not _is_scratch(tensor):
+                size = _size(tensor, samples)
+                unknown += size is None
+                layers[-1].saved.extend([size] if size else [])
+    read = {weight for layer in layers for weight in layer.weights}
+    layers[-1].weights.extend(each for each in weights.values() if each not in read)
+    return layers, [f"Activations are too low: {unknown} tensors of loops or of dynamic shape are left out."] if unknown else []
+
+
+def _trace(model: keras.Model, samples: int, sequence_length: int | None) -> tf.types.experimental.ConcreteFunction:
+    def step(*tensors: tf.Tensor) -> list[tf.Tensor | None]:
+        with tf.GradientTape() as tape:
+            outputs = tf.nest.flatten([call(tf.nest.pack_sequence_as(inputs, tensors)), model.losses])
+            # Like most losses, this one saves a tensor of the size of each output.
+            losses = [tf.nn.l2_loss(tf.cast(each, tf.float32)) for each in outputs if each.dtype.is_floating]
+        tf.no_op(_BACKWARD)
+        return list(tape.gradient(losses, [unwrap(each) for each in model.trainable_variables]))
+
+    def forward(given: object) -> object:
+        return model(given, training=True)
+
+    call = tf.autograph.to_graph(forward)  # as in `fit`, layers may branch on tensors
+    inputs = model.inputs[0] if isinstance(model, keras.Sequential) else model.input
+    specs = [
+        tf.TensorSpec([samples, *(n or sequence_length for n in each.shape[1:])], each.dtype) for each in tf.nest.flatten(inputs)
+    ]
+    try:
+        return tf.function(step, autograph=False).get_concrete_function(*specs)
+    except (LookupError, TypeError, ValueError, tf.errors.OpError) as error:
+        message = f"The model cannot be traced for samples of these shapes: {error}"
+        raise InvalidArgumentError(message, shapes=[tuple(spec.shape[1:]) for spec in specs]) from error
+
+
+def _saved(backward: list[tf.Operation], gradients: list[tf.Tensor]) -> set[str]:
+    """The names of the tensors whose values a backward pass needs; TensorFlow prunes the operations for frozen weights."""
+    needed = {_base(tensor).name for tensor in gradients}
+    for op in reversed(backward):
+        if op.type not in _SHAPES and any(tensor.name in needed for tensor in op.outputs):
+            needed.update(_base(tensor).name for tensor in op.inputs)
+    return needed
+
+
+def _leaves(model: keras.Model) -> Iterator[keras.layers.Layer]:
+    for layer in model.layers:
+        yield from _leaves(layer) if isinstance(layer, keras.Model) else [layer]
+
+
+def _weight(variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, samples: int) -> Weight:
+    dtype, readers = unwrap(variable).dtype, [] if handle is None else list(_readers(handle))
+    sizes = [_size(op.outputs[0], samples) if op.type in ("GatherV2", "ResourceGather") else None for op in readers]
+    lookups = [size for size in sizes if size] if all(sizes) else []
+    is_embedding = len(variable.shape) == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
+    return Weight(tuple(variable.shape), dtype.size, is_trainable, dtype.is_floating, is_embedding, lookups)
+
+
+def _readers(tensor: tf.Tensor) -> Iterator[tf.Operation]:
+    for op in tensor.consumers():
+        if op.type not in _SHAPES:
+            yield from _readers(op.outputs[0]) if op.type in ("ReadVariableOp", "Identity") else [op]
+
+
+def _base(tensor: tf.Tensor) -> tf.Tensor:
+    """The tensor whose buffer it shares."""
+    return _base(tensor.op.inputs[0]) if tensor.op.type in _VIEWS else tensor
+
+
+def _is_scratch(tensor: tf.Tensor) -> bool:
+    return bool(tensor.op.type.startswith("FusedBatchNorm") and tensor.value_index)
+
+
+def _size(tensor: tf.Tensor, samples: int) -> Size | None:
+    count, power = tensor.shape.num_elements(), 0
+    if count is None or tensor.dtype == tf.variant:
+        return None
+    while count and count % samples == 0 and (not power or samples in _PRIMES):
+        count, power = count // samples, power + 1
+    is_cast_weight = tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
+    return Size(count * tensor.dtype.size, power, is_cast_weight)
