@@ -216,3 +216,10 @@ def test_a_new_worker_gets_the_slot_of_the_one_that_it_replaces():
     assert workers._take_slot(1) == "1/3"
     workers._running, workers._hosts = {"second": 1}, ["localhost"] * 3
     assert workers._take_slot(2) == "0/3"
+
+
+def test_a_preemption_that_the_job_has_survived_does_not_hide_a_later_failure():
+    launch = "import sys; from tfdist.cli import workers; workers._SURVIVED_S = 0; sys.exit(workers.main())"
+    script = 'case $TF_CONFIG in *"0}}") exit 75;; esac; sleep 1; exit 3'
+    command = [sys.executable, "-c", launch, "-np", "2", "--min-np", "1", "sh", "-c", script]
+    assert subprocess.run(command, timeout=60, check=False).returncode == 3

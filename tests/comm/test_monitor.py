@@ -72,6 +72,52 @@ def test_by_default_a_rank_may_work_alone_before_fit(run, monkeypatch, is_explic
     assert run.aborted.is_set() == is_explicit
 
 
+def quick_execute(duration_s):
+    """Named as the function by which TensorFlow runs a graph."""
+    time.sleep(duration_s)
+
+
+@pytest.mark.parametrize("num_calls", [1, 50])
+def test_a_long_callback_on_all_ranks_is_a_stall_only_if_one_call_hangs(run, num_calls):
+    def work(coordinator, rank):
+        with fit(coordinator):
+            coordinator.barrier("step")
+            for _ in range(num_calls):
+                quick_execute(1 / num_calls)
+
+    run(work)
+    assert run.aborted.is_set() == (num_calls == 1)
+
+
+def test_a_rank_that_computes_before_it_raises_alike_is_not_aborted(run, monkeypatch):
+    def work(coordinator, rank):
+        with contextlib.suppress(KeyError), coordinator.monitor.watching("fit", lambda error: True):
+            for _ in range(0 if rank else 50):
+                quick_execute(0.02)
+            raise KeyError
+        coordinator.barrier("continue")
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    run(work)
+    assert not run.aborted.is_set()
+
+
+def test_the_rank_with_the_cause_exits_first(run, monkeypatch):
+    def work(coordinator, rank):
+        with contextlib.suppress(KeyError, RankMismatchError), fit(coordinator):
+            if rank == 0:
+                raise KeyError
+            coordinator.barrier("step")
+        have_raised.wait(5)
+        coordinator._leave_at_exit()
+        return time.monotonic()
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    have_raised = threading.Barrier(3)
+    cause, *others = run(work)
+    assert min(others) > cause + 0.5
+
+
 def test_ranks_that_exit_wait_for_the_chief_and_serve_it(run, monkeypatch):
     def work(coordinator, rank):
         coordinator.serve = (served := []).append

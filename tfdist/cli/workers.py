@@ -33,6 +33,7 @@ from tfdist.cluster.launch import (
     MIN_RANKS,
     NOBODY_LEFT,
     PATIENCE,
+    PREEMPTED,
     secret,
     STATE_REFUSED,
     TOO_FEW,
@@ -41,6 +42,7 @@ from tfdist.comm.backends.tcp.ports import free_ports
 
 _GRACE_S = 3.0  # for other ranks to report their own failure
 _SAVING_S = 600.0  # for the remaining ranks to checkpoint, when they are too few
+_SURVIVED_S = 30.0  # a job that runs so long after a rank was preempted ends for another reason
 _REMOTE_S = 1.0  # for a signal to take effect on another host
 _PAUSE_S = 0.05
 _DISCOVER_S = 1.0
@@ -127,7 +129,7 @@ class Workers:
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
         self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
-        self._refuses_workers = False
+        self._refuses_workers, self._preempted_s = False, 0.0
 
     def run(self) -> int:
         """Waits until all exit or too few remain; returns 0 if enough succeeded, else the code of the failure."""
@@ -144,6 +146,8 @@ class Workers:
             signal.signal(number, self._forward_signal)
         min_ranks = self._job.min_processes or self._job.size
         while self._running and not self._stop_signals and len(self._running) + self._codes.count(0) >= min_ranks:
+            if time.monotonic() > self._preempted_s + _SURVIVED_S:
+                self._codes = [code for code in self._codes if code != PREEMPTED]
             time.sleep(_PAUSE_S)
             self._reap()
             if self._is_over and not self._stop_signals:
@@ -199,6 +203,8 @@ class Workers:
         for process in [process for process in self._running if process.poll() is not None]:
             rank = self._running.pop(process)
             self._codes.append(process.returncode)
+            if process.returncode == PREEMPTED:
+                self._preempted_s = time.monotonic()
             if process.returncode:
                 self._pool.note_failure(self._hosts[rank], time.monotonic())
             # A worker that found no peers may only have been cut off from older ones, which still run.

@@ -223,12 +223,16 @@ class Coordinator:
         self.leave("its training function ended")
 
     def _leave_at_exit(self) -> None:
-        if self._peer_has_left:
-            # A launcher ends the job at the first failure, which should be that of the rank with the cause.
-            time.sleep(_EXIT_DELAY_S)
-        if not self._failure:
+        # A launcher ends the job at the first failure, which should be that of the rank with the cause. That rank may still be
+        # waiting for this one to leave, so the delay comes last.
+        delay_s = _EXIT_DELAY_S * self._peer_has_left
+        if self._failure:
+            self._leave_or_abort()
+        else:
             self.leave()
-            return
+        time.sleep(delay_s)
+
+    def _leave_or_abort(self) -> None:
         # After an error the others may be in a step that this rank will never finish: then they never reach the barrier.
         thread = threading.Thread(target=self.leave, args=(self._failure,), daemon=True)
         thread.start()

@@ -40,6 +40,12 @@ def current_frames() -> dict[int, FrameType]:
     return frames
 
 
+def running_function(thread: int) -> FrameType | None:
+    """The frame that identifies the thread's call of a TensorFlow function, if it is in one."""
+    frame = current_frames().get(thread)
+    return frame if frame and frame.f_code.co_name == "quick_execute" else None
+
+
 def find_activity(training_thread: int) -> tuple[Activity, str]:
     """What the training thread does, or the Python functions that TensorFlow calls for it; and that in words."""
     found = Activity.GRAPH, "is in a TensorFlow function"

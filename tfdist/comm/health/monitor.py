@@ -8,13 +8,14 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import NamedTuple
 
 from tfdist.cluster.launch import STALL_TIMEOUT, timeout_s
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_messages import Message
-from tfdist.comm.health.activity import Activity, find_activity, stalled_ranks, Status
+from tfdist.comm.health.activity import Activity, find_activity, running_function, stalled_ranks, Status
 from tfdist.errors import RankMismatchError
 
 _log = logging.getLogger(__name__)
@@ -68,7 +69,8 @@ class Monitor:
         self.mailbox: Mailbox | None = None
         self.waiting: Wait | None = None
         self.num_barriers = self._steps = self._finished_steps = 0  # steps since the last barrier, and in this `fit`
-        self._idle_s = self._asked_s = self._stuck_s = 0.0
+        self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
+        self._function: FrameType | None = None
         self._method, self._have_all_entered, self._training_thread = "", False, threading.get_ident()
         self._fit, self._reason = [0, 0], ""  # a `fit` is known by the barriers before it, and the attempts since the last one
         self._failures: dict[int, _Failure] = {}
@@ -150,7 +152,13 @@ class Monitor:
                 self._outgoing.append({"stop": self._finished_steps + 1, "fit": self._fit})
 
     def _note_progress(self) -> None:
-        self._idle_s = self._asked_s = self._stuck_s = 0.0
+        self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
+        self._function = None
+
+    def _note_calls(self) -> None:
+        """A rank that goes from one TensorFlow function to the next, as in a callback, does not hang in a collective."""
+        if (function := running_function(self._training_thread)) is not self._function:
+            self._function, self._called_s, self._stuck_s = function, self._idle_s, 0.0
 
     def _current_failures(self) -> list[tuple[int, _Failure]]:
         return [(rank, each) for rank, each in self._failures.items() if each.fit == self._fit and self._method == "fit"]
@@ -207,6 +215,7 @@ class Monitor:
                 if number > failure.barriers and not wait.is_request:
                     self._send({"release": number, "fit": failure.fit}, rank)
         elif needed := [(rank, each) for rank, each in failures if each.in_step or self._is_past(each)]:
+            self._note_calls()
             (rank, failure), activity = needed[0], self._status().activity
             is_stuck = activity == Activity.WAITING or (activity == Activity.GRAPH and failure.in_step)
             self._stuck_s = self._stuck_s + _POLL_S if is_stuck else 0.0
@@ -218,6 +227,9 @@ class Monitor:
         wait, idle_s, rank = self.waiting, self._idle_s, self._control.rank
         # Outside of Keras's methods, and until all have entered one, a rank may be working alone.
         is_limited = not self._is_elastic and ((self._method and self._have_all_entered) or (self._is_explicit and wait))
+        if is_limited and wait is None and idle_s > self.timeout_s / 2:  # no sooner, so that steps pay nothing
+            self._note_calls()
+            is_limited = idle_s > self._called_s + self.timeout_s / 2
         is_overdue = is_limited and idle_s > max(self.timeout_s, self._asked_s + self.timeout_s / 10)
         if not (is_overdue or (wait and self._asked_s <= _WARN_AFTER_S < idle_s)):
             return
