@@ -15,7 +15,7 @@ import time
 HERE = pathlib.Path(__file__).parent
 NOT_MEANT = ("all", "common", "hosts", "quick")
 STARTS = {"layerwise": ["mpirun", "-np", "2"], "step_profile": ["tfdist", "run", "-np", "2"]}
-TORCH, KERAS_2 = (str(HERE.parent / folder / "bin" / "python") for folder in (".venv-peers", ".venv-addons"))
+TORCH, KERAS_2, HUB = (str(HERE.parent / folder / "bin" / "python") for folder in (".venv-peers", ".venv-addons", ".venv-hub"))
 OPTIONS = {
     "allreduce": ["--torch", TORCH],
     "fit": ["--peers", TORCH, "--keras-2", KERAS_2],
@@ -41,7 +41,12 @@ def run(name: str) -> bool:
     """Whether a benchmark came to its end."""
     print(f"\n{name}.py", flush=True)
     begun_s = time.monotonic()
-    command = [*STARTS.get(name, []), sys.executable, f"benchmarks/{name}.py", *OPTIONS.get(name, [])]
+    command = [
+        *STARTS.get(name, []),
+        HUB if name == "pipeline_balance" else sys.executable,
+        f"benchmarks/{name}.py",
+        *OPTIONS.get(name, []),
+    ]
     code = subprocess.run(command, cwd=HERE.parent, env=ENVIRON, check=False).returncode
     print(f"{name}.py took {(time.monotonic() - begun_s) / 60:.1f} minutes.", flush=True)
     return code == 0

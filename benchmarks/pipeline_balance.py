@@ -2,8 +2,8 @@
 
     python benchmarks/pipeline_balance.py              about 2 minutes
 
-Prints the median time of each stage's forward and backward pass, the last with the loss, and the share of the heavier one (at most
-60 % is wanted). Writes benchmarks/results/pipeline_balance.json.
+Prints the median time of each stage's forward and backward pass, the last with the loss, and the share of the heavier one.
+Writes benchmarks/results/pipeline_balance.json.
 """
 
 import argparse

@@ -71,7 +71,7 @@ def keras_steps(build, modes: list[str], x, y) -> dict:
     for mode in ("replicated", *modes):
         with tfdist.HierarchicalStrategy(**({mode: True} if mode in modes else {})).scope():
             keras.utils.set_random_seed(0)
-            steps[mode] = functools.partial(build().train_on_batch, x, y)
+            steps[mode] = functools.partial(lambda model: model.train_on_batch(x, y, return_dict=True)["loss"], build())
     return steps
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 
@@ -25,7 +26,7 @@ from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
-from tfdist.state.storage import storage_at
+from tfdist.state.storage import storage_at, StorageError
 from tfdist.state.training_state import shard_of, signature, training_variables
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of, StepRunner
@@ -218,7 +219,9 @@ class CheckpointAndResume(ControlCallback):
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             writer.prepare(state, self._about)
 
-        writer.wait()  # one snapshot at a time
+        # An earlier failure, which was logged, must not cost the last chance to save.
+        with contextlib.suppress(StorageError) if waits else contextlib.nullcontext():
+            writer.wait()  # one snapshot at a time
         while True:
             runner.commit(prepare, list)
             writer.start()

@@ -34,7 +34,7 @@ class Resumption:
     def __init__(self, model: keras.Model, checkpoint: Checkpoint, epochs: int) -> None:
         self._model, self._about, self._runner = model, checkpoint.about, runner_of(model.distribute_strategy)
         self.position, self._epochs = TrainingPosition(**self._about["place"]), epochs
-        self._start = TrainingPosition(**self._about.get("replay", self._about["place"]))
+        self._start = TrainingPosition(**(self._about.get("replay") or self._about["place"]))
         self._is_stopped = bool(self._about.get("stopped")) and bool(callbacks_of(keras.callbacks.EarlyStopping))
         self._is_over = self._is_stopped or self.position.epoch >= self._epochs
         build_optimizers(model, checkpoint)

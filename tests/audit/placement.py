@@ -20,7 +20,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.audit.kernels import host_arguments
-from tfdist.xla.placement import _functions_of, _needed, short_name
+from tfdist.xla.placement import _functions_of, needed_operations, short_name
 
 HOST = "CPU:0"
 LARGE = 512
@@ -70,7 +70,7 @@ class Audit:
     def _walk(self, graph, inputs, default, before=frozenset()):
         """The results of a graph that starts after the waits `before`, and all waits that precede its end."""
         values, finished = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}, {}
-        for op in _needed(graph):
+        for op in needed_operations(graph):
             given = [values[tensor.name] for tensor in op.inputs]
             after = before.union(*(finished.get(control, ()) for control in op.control_inputs))
             results, finished[op] = (self._call if _functions_of(op) else self._run)(op, given, default, after)

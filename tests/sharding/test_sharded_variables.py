@@ -80,7 +80,8 @@ def test_export_and_callbacks_that_change_optimizer_state():
     model.fit(X, Y, batch_size=8, verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_batch_end=read_in_thread)])
     with tempfile.TemporaryDirectory() as folder:
         model.export(folder)
-        assert_close([tf.saved_model.load(folder).serve(X)], [model(X)])
+        loaded = tf.saved_model.load(folder)
+        assert_close([loaded.serve(X)], [model(X)])
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -251,11 +251,6 @@ class ProcessGroup:
         """The array of one rank; all have passed a barrier, and give an array of its shape and dtype."""
         return self._control.broadcast_array(array, root)
 
-    def broadcast_rows(self, array: np.ndarray, root: int) -> np.ndarray:
-        """The same where the arrays of other ranks may have another number of rows."""
-        (rows,) = self.broadcast_array(np.array([len(array)]), root)
-        return self.broadcast_array(array if self.rank == root else np.zeros((rows, *array.shape[1:]), array.dtype), root)
-
     def broadcast_bytes(self, message: bytes) -> bytes:
         """The message of rank 0."""
         self.barrier(lambda: "receive a message of rank 0")

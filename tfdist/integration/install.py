@@ -1,11 +1,14 @@
 """Installs the patches of Keras that every strategy needs; under any other strategy they change nothing."""
 
 from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.registration import after_import
+from tfdist.integration.archives import patch_archives
 from tfdist.integration.fit.direct_calls import patch_direct_calls
 from tfdist.integration.fit.jit_compile import patch_jit_compile
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.fit.predictions import patch_predictions
 from tfdist.integration.fit.single_batches import patch_single_batches
+from tfdist.integration.keras_hub import patch_keras_hub
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
@@ -23,7 +26,15 @@ def patch_keras() -> None:
     of_models = (patch_model_methods, patch_model_saving, patch_downloads, patch_predictions)
     of_losses = (patch_losses, patch_loss_reductions, patch_gradients, patch_average_loss, patch_metrics)
     of_layers = (patch_batch_shapes, patch_layer_statistics, patch_layer_build)
-    of_keras_3 = (patch_seeds, patch_keras_3_optimizers, patch_jit_compile, patch_direct_calls, patch_single_batches)
+    of_keras_3 = (
+        patch_seeds,
+        patch_keras_3_optimizers,
+        patch_jit_compile,
+        patch_direct_calls,
+        patch_single_batches,
+        patch_archives,
+    )
     of_version = of_keras_3 if KERAS_3 else (patch_nadam,)
     for install in (*of_models, *of_losses, *of_layers, *of_version):
         install()
+    after_import("keras_hub", lambda _: patch_keras_hub())

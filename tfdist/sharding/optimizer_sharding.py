@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -159,8 +159,10 @@ class OptimizerSharding(PartitionedUpdater):
                 build_optimizer(model)
             self._runner.initial_values.broadcast([slot for slot, _ in self._held(model.optimizer)])
 
-    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> contextlib.AbstractContextManager[None]:
-        return OnDemandState([slot for slot, _ in self._held(optimizer)], self._group).readable()
+    @contextlib.contextmanager
+    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
+        with OnDemandState([slot for slot, _ in self._held(optimizer)], self._group).readable():
+            yield
 
 
 def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:

@@ -103,7 +103,7 @@ class InitialValues:
         if not slots:
             return set()
         local = [all(tf.reduce_min(each) == 0 == tf.reduce_max(each) for each in map(view_of, copies(slot))) for slot in slots]
-        are_zero = self._group.all_gather_stacked(np.array(local, np.int8), "compare new optimizer state").all(0)
+        are_zero = self._group.all_gather_stacked(np.array(local, np.int8), "compare new optimizer state").min(0)
         return {id(slot) for slot, is_zero in zip(slots, are_zero, strict=True) if is_zero}
 
 

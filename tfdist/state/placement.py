@@ -11,18 +11,14 @@ from tfdist.state.chunks import chunk_indices, Index, read_chunk, view_of, write
 
 
 class Placement:
-    """Saves a variable, and restores it on any number of ranks. This base class is for replicated variables."""
+    """Says which values of a variable this rank holds. This base class is for replicated variables."""
 
     key = "v"  # the prefix of its arrays in a checkpoint
     is_sharded = False  # whether `shard_weights` keeps its values, and the variable itself is empty
 
     def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        """Gathers the variable's values on all ranks; all must call it."""
+        """The value of a replicated variable, aggregated over this rank's devices."""
         return np.asarray((variable if hasattr(variable, "numpy") else variable.read_value()).numpy())
-
-    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
-        """Assigns this rank's share of what `save` returned."""
-        variable.assign(saved)
 
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
         """The variables of this rank that hold its values, for snapshots."""
@@ -44,19 +40,9 @@ class Placement:
 class _Partial(Placement):
     key = "own"
 
-    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        return group.all_gather_stacked(first_copy(variable).numpy())
-
-    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
-        variable.assign(saved[group.rank :: group.size].sum(0).astype(variable.dtype.as_numpy_dtype))
-
 
 class _PerRank(_Partial):
     key = "each"
-
-    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
-        local = saved[group.rank] if len(saved) == group.size else saved.mean(0)
-        variable.assign(local.astype(variable.dtype.as_numpy_dtype))
 
 
 class Owned(Placement):
@@ -67,12 +53,6 @@ class Owned(Placement):
     def __init__(self, owner: int, *, is_mine: bool) -> None:
         self._holders: Sequence[int] = [owner]
         self.is_whole = is_mine  # whether this rank has all values
-
-    def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        whole = np.empty(variable.shape, variable.dtype.as_numpy_dtype)
-        for index, chunk in self._chunks(variable, group):
-            whole[index] = chunk
-        return whole
 
     def gather_into(self, variable: tf.Variable, group: ProcessGroup, targets: Sequence[tf.Variable]) -> None:
         """Writes the whole values to some variables, which may be its own copies; all ranks must call it."""
@@ -95,10 +75,6 @@ class Owned(Placement):
                 chunk = group.broadcast_array(read_chunk(local, index) if holder == group.rank else like[index], holder)
                 yield (slice(rows.start + index[0].start, rows.start + index[0].stop), *index[1:]), chunk
 
-    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
-        if self.is_whole:
-            variable.assign(saved)
-
     def local_range(self, variable: tf.Variable) -> range:
         return super().local_range(variable) if self.is_whole else range(0)
 
@@ -113,10 +89,6 @@ class OwnRows(Owned):
     def __init__(self, rows: slice, holders: Sequence[int]) -> None:
         self._rows, self._holders, self.is_whole = rows, holders, False
 
-    def restore(self, variable: tf.Variable, saved: np.ndarray, group: ProcessGroup) -> None:
-        for copy in copies(variable):
-            fill(copy, saved[self._rows])
-
     def local_range(self, variable: tf.Variable) -> range:
         width = variable.shape[1:].num_elements()
         return range(self._rows.start * width, self._rows.stop * width)
@@ -127,7 +99,7 @@ class OwnRows(Owned):
 
 
 REPLICATED = Placement()  # equal on all ranks: weights, and most optimizer state
-ACCUMULATED = Placement()  # accumulated gradients, which differ by rank until the next update; never saved in between
+ACCUMULATED = Placement()  # accumulated gradients, which differ by rank until the next update
 PARTIAL = _Partial()  # the sum over ranks counts, as for the residuals of `DGC`; fewer ranks resume with partial sums
 PER_RANK = _PerRank()  # any rank's would do, as for optimizer state in local steps; another number of ranks resumes with the mean
 

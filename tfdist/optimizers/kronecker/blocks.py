@@ -109,7 +109,7 @@ class EmbeddingBlock(Block):
 
     def square_of_inputs(self, inputs: tf.Tensor) -> tf.Tensor:
         size, rows = self._kernel_shape[0], tf.reshape(tf.cast(inputs, tf.int32), [-1])
-        return tf.math.bincount(rows, minlength=size, maxlength=size, dtype=tf.float32)[None]
+        return tf.reshape(tf.math.bincount(rows, minlength=size, maxlength=size, dtype=tf.float32), [1, size])
 
     def precondition(self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]) -> tuple[Gradient, tf.Tensor]:
         gradient, scales = gradients[0], inverses[0][0][:, None]

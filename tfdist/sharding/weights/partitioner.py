@@ -117,7 +117,7 @@ class Partitioner:
         return new.outputs, [new]
 
     def _on_variables(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        first, variables = inputs[0], [each for each in inputs if isinstance(each, Sharded)]
+        first, *_ = variables = [each for each in inputs if isinstance(each, Sharded)]
         written = [each for index, each in enumerate(inputs) if isinstance(each, Sharded) and writes(op, index)]
         if op.type == "ReadVariableOp":
             return [self._read(first)], []

@@ -48,7 +48,7 @@ class ShardStore:
             return
         are_alive = np.array([True, *(each.variable() is not None for each in self._registered.values())], np.uint8)
         purpose = f"shard {len(new)} variables: {', '.join(f'{each.shape} {each.dtype.name}' for each in new)}"
-        first, are_needed = max(self._registered, default=-1) + 1, self._group.all_gather_stacked(are_alive, purpose).any(0)[1:]
+        first, are_needed = max(self._registered, default=-1) + 1, self._group.all_gather_stacked(are_alive, purpose).max(0)[1:]
         self._registered = {number: each for (number, each), kept in zip(self._registered.items(), are_needed, strict=True) if kept}
         for number, each in enumerate(new, first):
             each.number, self._registered[number] = number, each

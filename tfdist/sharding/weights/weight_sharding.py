@@ -11,7 +11,7 @@ from typing import TypeVar
 import tensorflow as tf
 from tensorflow.python.framework import func_graph
 
-from tfdist._compat.calls import Call, is_running
+from tfdist._compat.calls import Call, current_call, is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, model_variables, training_variables_of, unwrap, variable_path
 from tfdist.comm.coordinator import Coordinator
@@ -134,12 +134,12 @@ class WeightSharding(Weights):
 
     def _register(self, captured: Sequence[tf.Tensor]) -> list[Sharded]:
         found = sorted((each.tfdist_sharded for each in captured if hasattr(each, "tfdist_sharded")), key=lambda each: each.order)
-        used = [each for each in found if placement_of(each.variable()) is each]
+        used = _sharded_among(each.variable() for each in found)
         for each in used:
             each.note_use(in_step=True)
         with tf.init_scope():
             for each in found:
-                if placement_of(each.variable()) is not each:  # such as accumulated gradients, which differ by rank
+                if each not in used:  # such as accumulated gradients, which differ by rank
                     each.release()
             self._store.register(used)
         return used
@@ -158,10 +158,13 @@ class TableSharding(WeightSharding):
         return {}
 
     def begin_step(self) -> bool:
-        alive = sorted((each for each in self._sharded if placement_of(each.variable()) is each), key=lambda each: each.order)
-        if not is_running() and (new := [each for each in alive if each.number is None]):
-            self._store.synchronize(new)  # a custom training loop uses whole tables, which must start as rank 0's
-        return bool(alive) and is_running() and not tf.executing_eagerly()
+        call = current_call() if is_running() else None
+        if call is not None:  # the step of a model that is not built may create a table
+            return not tf.executing_eagerly() and (not call.model.built or bool(_sharded_among(model_variables(call.model))))
+        # A custom training loop uses whole tables, which must start as rank 0's.
+        if new := [each for each in self._sharded if each.number is None and placement_of(each.variable()) is each]:
+            self._store.synchronize(sorted(new, key=lambda each: each.order))
+        return False
 
     def on_variable_created(self, variable: tf.Variable) -> None:
         is_table = variable.trainable and variable.shape.rank == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
