@@ -1,5 +1,7 @@
 """Losses that look at more than one sample, in pipelines: with "gpipe", the weights are the plain model's."""
 
+import os
+
 import keras
 import numpy as np
 
@@ -7,6 +9,7 @@ import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.integration.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
+from tests.pipeline.test_pipeline_model import assert_close
 from tests.references import once
 from tests.training import dense
 from tfdist.errors import UnsupportedError
@@ -28,9 +31,9 @@ def plain():
     return keras.Sequential([keras.Input((5,)), *(dense(4, seed, activation="tanh") for seed in range(3)), dense(3, 9)])
 
 
-def trained(model, name):
+def trained(model, name, **kwargs):
     loss, labels, weights = CASES[name]
-    model.compile(keras.optimizers.SGD(0.05), loss())
+    model.compile(keras.optimizers.SGD(0.05), loss(), **kwargs)
     history = model.fit(X, labels, sample_weight=weights, batch_size=8, epochs=2, shuffle=False, verbose=0).history
     return model.get_weights(), history["loss"]
 
@@ -50,6 +53,21 @@ def test_a_loss_is_that_of_the_whole_batch():
     strategy = tfdist.HierarchicalStrategy(pipelined=True)
     for name in CASES:
         assert_trains_as_plain(strategy.scope(), name)
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "mpi"))
+def test_all_stages_join_each_all_reduce_of_a_loss():
+    def results(devices, schedule, steps):
+        model = PipelineModel(plain(), devices, schedule, 4, "parameters")
+        weights, losses = trained(model, "ignored labels, weighted", steps_per_execution=steps)
+        return [losses, *weights]
+
+    ranks = int(os.environ["OMPI_COMM_WORLD_SIZE"])
+    strategy = tfdist.HierarchicalStrategy(pipelined=ranks)
+    for case in (("1f1b", 1), ("stash", 3)):
+        with strategy.scope():
+            found = results(None, *case)
+        assert_close(found, once(f"ignored labels: {ranks} stages, {case[0]}", lambda case=case: results(["CPU:0"] * ranks, *case)))
 
 
 class Tied(keras.layers.Layer):

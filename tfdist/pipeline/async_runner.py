@@ -76,7 +76,7 @@ class AsyncRunner:
     def _rounds(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
         """Traces several rounds, so that a stage may start the next while others are still in this one."""
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
-        running, own = Passes(self._stages, state), self._stages.own
+        running, own, last = Passes(self._stages, state), self._stages.own, len(self._stages) - 1
         for number, ((batch, share), active) in enumerate(zip(self._stages.shard(batches), passes, strict=True)):
             if batch is not None:
                 running.enter(batch, share)
@@ -84,9 +84,9 @@ class AsyncRunner:
                 if each.stage in own:
                     # The optimizer's step count must be that of the stage: Adam's bias correction reads it.
                     self._pass(running, each, tf.maximum(first + number - self._updated_after(each), base))
-        last = len(self._stages) - 1
-        if last not in own and any(each.stage == last and each.direction == FORWARD for active in passes for each in active):
-            self._stages.update_metrics_empty()
+            if last not in own and any(each.stage == last and each.direction == FORWARD for each in active):
+                with running.after_last(own.start):  # once for each loss, which may all-reduce its divisor
+                    self._stages.update_metrics_empty()
         self._stages.average_statistics()
         return state
 

@@ -60,11 +60,11 @@ class MicrobatchRunner:
                         microbatch, part = shard_of(batch, slot.minibatch, self._count)
                         passes.enter(microbatch, share, 1.0 if self._together > 1 else part)
                 passes.forward(slot.stage, weights[slot.stage])
-                # Before this rank waits for gradients: a masked loss all-reduces its divisor.
-                if slot.minibatch + 1 == self._count and slot.stage + 1 == stages.own.stop < len(stages):
+            else:
+                # Once for each loss, before this rank waits for its gradients: a masked loss all-reduces its divisor.
+                if slot.stage + 1 == stages.own.stop < len(stages) and (self._together == 1 or not gradients):
                     with passes.after_last(slot.stage):
                         stages.update_metrics_empty()
-            else:
                 found = passes.backward(slot.stage, weights[slot.stage])
                 if slot.stage in gradients:  # accumulated at once, so that at most two sets of gradients exist at a time
                     with stages.device(slot.stage):
