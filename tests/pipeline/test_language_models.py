@@ -195,3 +195,20 @@ def test_nested_models_that_do_more_than_their_layers_stay_whole():
     x = keras.Input((6,))
     model = keras.Model(x, Doubled([keras.Input((6,)), dense(6, 1), dense(6, 2)])(block(1)(x, training=False)))
     assert len(graph_of(model, inline=True).calls) == 2
+
+
+def test_embeddings_sum_their_gradients_in_full_precision():
+    """In bfloat16, a sum of ones stops at 256."""
+
+    def table(wrap):
+        backbone = keras.Sequential([keras.Input((512,), dtype="int32"), L.Embedding(1, 1, "zeros"), L.Flatten()])
+        model = wrap(keras.Sequential([keras.Input((512,), dtype="int32"), backbone]))
+        model.compile(keras.optimizers.SGD(1.0), "mae")
+        model.train_on_batch(np.zeros((2, 512), "int32"), np.ones((2, 512), "float32"))
+        return model.get_weights()
+
+    keras.mixed_precision.set_global_policy("mixed_bfloat16")
+    try:
+        assert_close(table(lambda model: PipelineModel(model, TWO_STAGES, "gpipe", 1, [1, 1])), table(lambda model: model))
+    finally:
+        keras.mixed_precision.set_global_policy("float32")

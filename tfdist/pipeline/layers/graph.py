@@ -70,7 +70,15 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
             made = list(map(Edge, symbolic))
             calls.append(LayerCall(layer, taken, made, functools.partial(_run, layer, node), layer.name))
         edges.update(zip(map(id, symbolic), made, strict=True))
+    if KERAS_3 and model.compute_dtype != model.variable_dtype:
+        calls = [call._replace(run=functools.partial(_autocast, model.compute_dtype, call)) for call in calls]
     return Graph(calls, first, [edges[id(tensor)] for tensor in outputs])
+
+
+def _autocast(dtype: str, call: LayerCall, tensors: list[tf.Tensor], training: bool | None) -> list[tf.Tensor]:
+    """Only in its model's scope does a layer with `autocast=False`, such as an embedding, read its weights in full precision."""
+    with keras_module("src.backend.common").AutocastScope(dtype):
+        return call.run(tensors, training)
 
 
 def _arguments(node: keras.src.ops.node.Node, tensors: list[tf.Tensor]) -> tuple[Sequence[object], dict[str, object]]:
