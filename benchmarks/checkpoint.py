@@ -29,7 +29,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent))
 from tests.state import faults
 
 WIDTH, LAYERS = 1054, (3, 12, 30)  # 40, 160 and 400 MB with Adam's state
-SAVES, PLAIN_STEPS, MOMENTS = 5, 3, 30
+SAVES, PLAIN_STEPS, MOMENTS = 7, 3, 30
 
 
 def main() -> None:

@@ -7,6 +7,7 @@ Writes benchmarks/results/pipeline_balance.json.
 """
 
 import argparse
+import logging
 import statistics
 import time
 
@@ -39,6 +40,8 @@ def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float
     from tfdist.pipeline.layers.keras_versions import build_metrics
     from tfdist.pipeline.stages import Stages
 
+    logging.getLogger("tfdist.pipeline").addHandler(logging.StreamHandler())
+    logging.getLogger("tfdist.pipeline").setLevel(logging.INFO)
     plain = keras_hub.models.GPT2CausalLM(keras_hub.models.GPT2Backbone.from_preset(PRESET))
     model = PipelineModel(plain, ["CPU:0"] * 2, "gpipe")
     model.compile("sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True))

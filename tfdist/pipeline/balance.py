@@ -51,6 +51,7 @@ def stage_starts(
     if balance not in ("time", "parameters"):
         raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
     times_s = _guessed_times(graph) if balance == "time" and stages > 1 else []
+    _log.info("Seconds of each layer: %s", np.round(times_s, 4))
     return partition(times_s or [float(call.num_weights) for call in graph.calls], stages, _allowed(graph, may_tie, must_train))
 
 
@@ -86,7 +87,8 @@ def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list
     tensors, times_s = {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs}, []
     last_use = {edge: index for index, call in enumerate(graph.calls) for edge in call.inputs}
     for index, call in enumerate(graph.calls):
-        time_s, outputs = _time(Graph([call], call.inputs, call.outputs), [tensors[edge] for edge in call.inputs])
+        part, has_loss = Graph([call], call.inputs, call.outputs), any(edge in graph.outputs for edge in call.outputs)
+        time_s, outputs = _time(part, [tensors[edge] for edge in call.inputs], has_loss=has_loss)
         times_s.append(time_s)
         tensors.update(zip(call.outputs, outputs, strict=True))
         tensors = {edge: tensor for edge, tensor in tensors.items() if last_use.get(edge, 0) > index}
@@ -98,7 +100,7 @@ def time_passes(graph: Graph, batch_size: int) -> float:
     return _time(graph, [_sample(edge.symbolic, batch_size, 0) for edge in graph.inputs])[0]
 
 
-def _time(graph: Graph, given: list[tf.Tensor]) -> tuple[float, list[tf.Tensor]]:
+def _time(graph: Graph, given: list[tf.Tensor], *, has_loss: bool = True) -> tuple[float, list[tf.Tensor]]:
     part = LayerGroup(graph)
     weights, state = ([first_copy(unwrap(each)) for each in found] for found in (part.trainable_variables, state_of(part)))
 
@@ -107,7 +109,9 @@ def _time(graph: Graph, given: list[tf.Tensor]) -> tuple[float, list[tf.Tensor]]
         with tf.GradientTape() as tape:
             tape.watch(_floats(inputs))
             outputs = part(_with_masks(inputs, masks), training=True)
-        gradients = tape.gradient(_floats(outputs), [*_floats(inputs), *weights]) if _floats(outputs) else []
+            # The loss is not known before `compile`. A softmax stands in for it: over a vocabulary, it costs as much as a layer.
+            ends = [tf.nn.log_softmax(each) if has_loss and each.shape.rank else each for each in _floats(outputs)]
+        gradients = tape.gradient(ends, [*_floats(inputs), *weights]) if ends else []
         return outputs, list(map(mask_of, outputs)), [tf.convert_to_tensor(each) for each in gradients if each is not None]
 
     before, masks = [variable.numpy() for variable in state], list(map(mask_of, given))

@@ -113,7 +113,8 @@ class Stages:
     def update_metrics_empty(self) -> None:
         """Updates the metrics with no samples, on a rank without the last stage: all ranks must join their all-reduce."""
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
-        labels, names, outputs = targets[0], self._model.output_names, {}
+        labels: tf.Tensor | dict[str, tf.Tensor] = targets[0]
+        names, outputs = self._model.output_names, {}
         is_by_name = isinstance(labels, dict) and labels.keys() <= set(names)
         is_by_name = is_by_name and not isinstance(outputs_like(self._model.model, names), dict)
         for output, label in zip(

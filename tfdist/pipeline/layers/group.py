@@ -26,7 +26,7 @@ class LayerGroup(keras.layers.Layer):
             {id(call.layer): call.layer for call in graph.calls if isinstance(call.layer, keras.layers.Layer)}.values()
         )
         regularized = ids_of(earlier, "weights") | {id(layer) for group in earlier for layer in group._flatten_layers()}
-        vars(self).update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
+        self.__dict__.update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
         self._convert_input_args, self._allow_non_tensor_positional_args, self.built = False, True, True
 
     def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
