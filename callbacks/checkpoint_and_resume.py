@@ -169,7 +169,12 @@ class CheckpointAndResume(ControlCallback):
             writer.close()
 
     def wait(self) -> None:
-        """Returns once the checkpoint that is being written is committed, for a callback that reads it; all ranks must call it."""
+        """Returns once the checkpoint that is being written is committed, for a callback that reads it; all ranks must call it.
+
+        Example:
+            >>> checkpoints = CheckpointAndResume("checkpoints")
+            >>> before_copying = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: checkpoints.wait())
+        """
         if self._writer is not None:
             self._writer.wait()
 

@@ -107,7 +107,7 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
         outage = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda epoch, logs: epoch == 1 and (callbacks_of(CheckpointAndResume)[0].wait() or outages.fail(2))
         )
-        with pytest.raises(CheckpointError, match="epoch-000002"):
+        with pytest.raises(CheckpointError, match="epoch-000003"):  # the last save is tried although the one before has failed
             run("s3://runs/fit", 3, outage)
         outages.fail()
         parts, history = run("s3://runs/fit", 3)

@@ -128,7 +128,7 @@ class Executor:
         if self._backend.is_alone:
             return tensor
         with tf.device(self.local.first):
-            return self._timed([tensor], lambda: self._send(lambda name: self._backend.all_gather(tensor, name), "gather"))
+            return self._timed([tensor], lambda: self.send(lambda name: self._backend.all_gather(tensor, name), "gather"))
 
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         return send() if self.clock is None or tf.executing_eagerly() else self.clock.sending(values, send)
@@ -231,18 +231,19 @@ class Executor:
                     in_flight.append((bucket, message))
                     active.remove(bucket)
                 else:
-                    replies[bucket] = self._send(message.send, "reduce", in_order=message.in_order)
+                    replies[bucket] = self.send(message.send, "reduce", in_order=message.in_order)
         # Started messages are awaited last: a waiting thread is one less for the backward pass.
         while in_flight:
             bucket, message = in_flight.popleft()
             with tf.control_dependencies(gate):
-                following, sums[bucket] = _next(buckets[bucket], self._send(message.send, "reduce"))
+                following, sums[bucket] = _next(buckets[bucket], self.send(message.send, "reduce"))
             if following is not None:
                 gate = [following.ready]
                 in_flight.append((bucket, following))
         return sums
 
-    def _send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
+    def send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
+        """Runs one collective after the graph's barrier, under a name that is equal on all ranks."""
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
         barrier, notes = self._graph_barrier(kind), graph_state()

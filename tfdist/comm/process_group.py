@@ -222,7 +222,7 @@ class ProcessGroup:
 
     def in_order(self, collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
         """Runs a subgroup's collective after all earlier ones, under a name that is equal on all ranks."""
-        return self._executor._send(collective, "subgroup", in_order=True)
+        return self._executor.send(collective, "subgroup", in_order=True)
 
     def all_gather_samples(self, copies: Sequence[Samples]) -> Samples:
         """The samples of all replicas in the order of the batch, given those of this rank's."""

@@ -60,6 +60,8 @@ class PreemptionHandler:
 
     def begin_epoch(self) -> None:
         """Takes over the signals. Before the first epoch nothing can be lost, and callbacks may install their own handlers."""
+        if self._call.callbacks is None:  # under another strategy, Keras reads a batch to build the model
+            return
         self._savers = [each.on_preemption for each in self._call.callbacks.callbacks if hasattr(each, "on_preemption")]
         self._is_active = bool(self._savers) or self._coordinator.is_elastic
         if self._is_active:

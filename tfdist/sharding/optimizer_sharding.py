@@ -247,5 +247,5 @@ def shard_groups(topology: Topology, shard_optimizer: bool | str) -> list[tuple[
     if shard_optimizer != "hosts":
         return [tuple(range(topology.size))] if shard_optimizer and topology.size > 1 else []
     if not topology.is_even:
-        raise InvalidArgumentError("shard_optimizer='hosts' needs the same number of processes on each host.", topology=topology)
+        raise InvalidArgumentError("Sharding within hosts needs the same number of processes on each host.", topology=topology)
     return topology.groups if topology.size > topology.num_hosts else []
