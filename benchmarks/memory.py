@@ -66,7 +66,13 @@ def keep(case: str, result: dict) -> None:
     print(f"{case}: {result}", flush=True)
     path = common.RESULTS / "memory.json"
     cases = json.loads(path.read_text())["cases"] if path.exists() else {}
-    common.write("memory", {"cases": {**cases, case: result}})
+    cases[case], panels = result, {}
+    for name in sorted(name for name in cases if name.startswith("train")):
+        _, layers, optimizer, mode = name.split(", ", 3)
+        panels.setdefault(f"Dense layers, {layers}, {optimizer}", {})[mode] = max(cases[name]["peak_mb"]["training"])
+    picture = common.write("memory", {"cases": cases})
+    if panels:
+        common.draw_bars(picture, "Peak memory of a rank while training", "MB above an empty process", panels)
 
 
 def run(case: str, mode: str, size: int, limit_mb: float = float("inf")) -> dict:

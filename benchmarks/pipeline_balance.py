@@ -41,7 +41,7 @@ def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float
     from tfdist.pipeline.stages import Stages
 
     logging.getLogger("tfdist.pipeline").addHandler(logging.StreamHandler())
-    logging.getLogger("tfdist.pipeline").setLevel(logging.INFO)
+    logging.getLogger("tfdist.pipeline").setLevel(logging.DEBUG)
     plain = keras_hub.models.GPT2CausalLM(keras_hub.models.GPT2Backbone.from_preset(PRESET))
     model = PipelineModel(plain, ["CPU:0"] * 2, "gpipe")
     model.compile("sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True))

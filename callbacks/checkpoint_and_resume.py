@@ -14,7 +14,7 @@ from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
-from tfdist.callbacks._parts.resumption import callbacks_of, record_trained, Resumption
+from tfdist.callbacks._parts.resumption import best_weights, callbacks_of, record_trained, Resumption
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
@@ -219,7 +219,7 @@ class CheckpointAndResume(ControlCallback):
         self._saved, self._saved_step = self._saved if position.step else position.epoch, position.step
 
         def prepare() -> None:
-            state = runner.state.state_dict(self.model) | (overrides or {})
+            state = runner.state.state_dict(self.model) | best_weights(runner.group) | (overrides or {})
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             writer.prepare(state, self._about)

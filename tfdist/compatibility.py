@@ -74,7 +74,7 @@ CONFLICTS = (
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("SHARDING ACCUMULATION", "a rank receives only the gradients of the variables that it updates"),
     _conflict("SHARDING EMA KERAS_2", "Keras 2 updates the average of all variables in the optimizer's step"),
-    _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device, as by `tfdist run -np 8`"),
+    _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"),
     _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
     _conflict("WEIGHT_SHARDING COMPRESSION", "shards travel uncompressed"),
     _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),

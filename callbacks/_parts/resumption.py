@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import logging
 import os
 import weakref
 from collections.abc import Callable, Sequence
 
+import numpy as np
+
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import unwrap
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
+from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states
+from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.metric_state import metric_results, restore_metrics
 from tfdist.state.position import TrainingPosition
@@ -63,6 +68,10 @@ class Resumption:
 
     def restore_callbacks(self) -> None:
         callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))  # a callback may change what it gets
+        for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
+            names = itertools.takewhile(self._state.__contains__, (f"best{number}.{index}" for index in itertools.count()))
+            if stopping.restore_best_weights:
+                stopping.best_weights = [self._state[name] for name in names] or stopping.best_weights
 
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
@@ -92,6 +101,16 @@ class Resumption:
         self.restore_callbacks()
         if has_metrics:
             restore_metrics(self._model, self._state["metrics"], self._runner.group)
+
+
+def best_weights(group: ProcessGroup) -> dict[str, Shard]:
+    """What each `EarlyStopping` would restore, if all ranks have the callback; all must call it."""
+    found = {
+        f"best{number}.{index}": Shard.whole(np.asarray(weight))
+        for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping))
+        for index, weight in enumerate(stopping.best_weights or ())
+    }
+    return found if (group.all_gather_stacked(np.array([len(found)]), "save the best weights") == len(found)).all() else {}
 
 
 def record_trained(directory: str, model: keras.Model) -> None:

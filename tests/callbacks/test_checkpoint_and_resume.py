@@ -337,6 +337,15 @@ def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
         assert_same_weights(run(tmp_path / "runs", 4)[0], whole)
 
 
+def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
+    def stop():
+        return keras.callbacks.EarlyStopping("loss", mode="max", patience=3, restore_best_weights=True)
+
+    with pytest.raises(InterruptedError):
+        run(tmp_path / "parts", 9, stop(), Stop(2, 1))
+    assert_same_weights(run(tmp_path / "parts", 9, stop())[0], run(tmp_path / "whole", 9, stop())[0])
+
+
 def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
     class Forgetful(keras.callbacks.Callback):
         def __init__(self):

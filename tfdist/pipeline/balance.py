@@ -51,7 +51,7 @@ def stage_starts(
     if balance not in ("time", "parameters"):
         raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
     times_s = _guessed_times(graph) if balance == "time" and stages > 1 else []
-    _log.info("Seconds of each layer: %s", np.round(times_s, 4))
+    _log.debug("Seconds of each layer: %s", np.round(times_s, 4))
     return partition(times_s or [float(call.num_weights) for call in graph.calls], stages, _allowed(graph, may_tie, must_train))
 
 
