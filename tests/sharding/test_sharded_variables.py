@@ -95,7 +95,7 @@ def test_a_custom_training_loop():
                 loss = tf.reduce_sum((model(x) - y) ** 2) / 8
             optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights, strict=True))
 
-        run = tf.function(lambda batch: strategy.run(step, batch), autograph=False)
+        run = tf.function(lambda batch: strategy.run(step, batch))
         for batch in strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)):
             run(batch)
         return model, lambda: (strategy.run(step, batch), tf.norm(model.weights[0]))

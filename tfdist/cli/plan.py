@@ -59,7 +59,7 @@ def plan(
     plot: Annotated[pathlib.Path | None, typer.Option(help="Where to plot the predictions (needs matplotlib).")] = None,
     fusion_bytes: Annotated[int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)] = DEFAULT_FUSION_BYTES,
 ) -> None:
-    """Predict the time of each all-reduce algorithm for a model's gradients, for 2 to 4,096 devices.
+    """Predict the time of each all-reduce algorithm for a model's gradients, for 2 to 4,096 devices, or its memory.
 
     tfdist plan ResNet50
 

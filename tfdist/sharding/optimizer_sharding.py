@@ -213,6 +213,9 @@ def _can_split(variable: tf.Variable, ranks: int) -> bool:
     call = current_call()
     if call is None or call.model.run_eagerly:  # eagerly, some of Keras's assignments compare shapes
         return False
+    inner = () if KERAS_3 or call.model.optimizer is None else leaves(call.model.optimizer)
+    if any(isinstance(each, keras.optimizers.SGD) and not each.momentum for each in inner):
+        return False  # Keras 2 multiplies its velocity by 0, which TensorFlow replaces by zeros of the whole shape
     return len(variable.shape) > 1 and variable.shape[0] >= ranks and is_elementwise(call.model.optimizer)
 
 

@@ -190,11 +190,13 @@ class StepRunner:
         sharded = {index: pair for index, pair in enumerate(pairs) if placement_of(pair[1]).is_sharded}
         totals: dict[int, Gradient | None] = {}
         for index, (gradient, variable) in sharded.items() if self.noise_scale_meter is None else ():
-            if (total := self.weights.reduce_scatter(gradient)) is not None and self.context.step is not None:
+            total = self.weights.reduce_scatter(gradient)
+            if total is not None and self.context.step is not None:
                 totals[index] = total
                 self.context.step.reduced.add(id(variable))
         owned = {index: pair for index, pair in enumerate(pairs) if to_owners and index not in sharded}
-        if rest := {index: pair for index, pair in enumerate(pairs) if index not in totals and index not in owned}:
+        rest = {index: pair for index, pair in enumerate(pairs) if index not in totals and index not in owned}
+        if rest:
             totals.update(zip(rest, self._exchange_whole(list(rest.values())), strict=True))
         if owned:
             totals.update(zip(owned, self.updater.reduce(list(owned.values()), self._reduce), strict=True))
