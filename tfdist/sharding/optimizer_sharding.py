@@ -15,7 +15,6 @@ from tfdist._compat.optimizers.capabilities import is_elementwise
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.optimizers.slots import check_slots
 from tfdist._compat.variables import copies, fill, first_copy, hide_batch_size, unwrap, variable_path
-from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature, Features
@@ -244,11 +243,10 @@ def _take(gradient: Gradient, rows: slice, all_rows: int) -> tf.Tensor:
     return hide_batch_size(gradient)
 
 
-def shard_groups(topology: Topology, shard_optimizer: bool | str) -> list[tuple[int, ...]]:
+def shard_groups(topology: Topology, sharding: bool | str) -> list[tuple[int, ...]]:
     """The groups of ranks over which variables are sharded; empty if every rank updates all."""
-    check_known("shard_optimizer", shard_optimizer, (True, False, "hosts"))
-    if shard_optimizer != "hosts":
-        return [tuple(range(topology.size))] if shard_optimizer and topology.size > 1 else []
+    if sharding != "hosts":
+        return [tuple(range(topology.size))] if sharding and topology.size > 1 else []
     if not topology.is_even:
         raise InvalidArgumentError("Sharding within hosts needs the same number of processes on each host.", topology=topology)
     return topology.groups if topology.size > topology.num_hosts else []
