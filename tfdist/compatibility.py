@@ -27,6 +27,7 @@ class Feature(enum.Enum):
     EPOCH_PIPELINE = "a pipeline over ranks or with an asynchronous schedule"
     FEDERATED = "`FederatedAveraging`"
     GLOBAL_CLIPPING = "clipping by the global norm"
+    GLOBAL_SHARDING = "`shard_optimizer=True`"
     HOROVOD = "the Horovod backend"
     KERAS_2 = "Keras 2"
     KFAC = "`KFAC`"
@@ -40,12 +41,12 @@ class Feature(enum.Enum):
     PIPELINE = "a pipeline"
     PIPELINE_OVER_RANKS = "a pipeline over ranks"
     POWER_SGD = "`PowerSGD`"
-    PROXIMAL = "`FederatedAveraging(proximal=)`"
+    RANK_SYNC = '`sync` without `scope="hosts"`'
     ROLLBACK = "`RollbackOnDivergence`"
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
-    STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `start_step`, `scope` and `fragments`"
+    STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `scope` and `fragments`"
     STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
     SYNC = "`sync`"
     WEIGHT_SHARDING = "`shard_weights`"
@@ -67,56 +68,39 @@ def _conflict(names: str, reason: str) -> Conflict:
 
 
 CONFLICTS = (
-    _conflict("SHARDING COMPRESSION", "gradients are reduced to their owners uncompressed"),
-    _conflict("SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
-    _conflict("SHARDING PIPELINE", "both decide which rank updates a variable"),
-    _conflict("SHARDING SYNC", "all shards must be updated in the same step"),
+    _conflict("SHARDING RANK_SYNC", "ranks that share an optimizer state must take their steps together"),
+    _conflict("GLOBAL_SHARDING SYNC", 'only the ranks of a host take their steps together; use `shard_optimizer="hosts"`'),
+    _conflict("SHARDING SYNC KFAC", "K-FAC's factors are not reduced in local steps"),
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
-    _conflict("SHARDING ACCUMULATION", "a rank receives only the gradients of the variables that it updates"),
     _conflict("SHARDING EMA KERAS_2", "Keras 2 updates the average of all variables in the optimizer's step"),
     _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"),
     _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
-    _conflict("WEIGHT_SHARDING COMPRESSION", "shards travel uncompressed"),
     _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
     _conflict("WEIGHT_SHARDING PIPELINE", "both decide which rank holds a variable"),
     _conflict("WEIGHT_SHARDING SYNC", "ranks gather weights from each other in every step"),
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
-    _conflict("ELASTIC COMPRESSION", "the residual of a lost rank would be lost with it"),
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
-    _conflict("ELASTIC PIPELINE", "the stages of a lost rank would be lost with it"),
+    _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
+    _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
     _conflict("ELASTIC STATEFUL_SYNC", "subgroups, reductions in flight and a client's data cannot be recovered"),
-    _conflict("ELASTIC STEPS_PER_EXECUTION", "only one batch is held for repeating a step"),
-    _conflict("ELASTIC ACCUMULATION", "the accumulated gradients of a lost rank would be lost with it"),
-    _conflict("ELASTIC DGC", "the residual of a lost rank would be lost with it"),
     _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
-    _conflict("SYNC PIPELINE", "the stages of a pipeline communicate in every step"),
+    _conflict("SYNC PIPELINE_OVER_RANKS", "the stages of a pipeline communicate in every step"),
+    _conflict("SYNC ASYNC_PIPELINE", "the stages have no common step at which to synchronize"),
     _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
     _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
-    _conflict("BACKGROUND_SYNC COMPRESSION", "background reductions are not compressed"),
     _conflict("BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND", "its own all-reduce cannot run beside other collectives"),
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
-    _conflict("LOCAL_WEIGHTS EMA", "each rank would end with the average of its own weights"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
-    _conflict("STALE_GRADIENTS LOSS_SCALING", "a late gradient has an earlier loss scale; bfloat16 needs none"),
-    _conflict("PROXIMAL LOSS_SCALING", "the proximal term would be divided by the loss scale; bfloat16 needs none"),
-    _conflict("FEDERATED STEPS_PER_EXECUTION", "clients begin and end between two steps"),
+    _conflict("STALE_GRADIENTS LOSS_SCALING ACCUMULATION", "ranks would wait in every batch to agree on skipping it"),
+    _conflict("FEDERATED EMA", "the optimizer, which holds the average, is reset for each client"),
     _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict("PIPELINE KFAC", "K-FAC needs the inputs of all layers for the whole batch at once"),
-    _conflict("PIPELINE_OVER_RANKS COMPRESSION", "stages reduce their gradients uncompressed; `pipelined=True` compresses"),
     _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
     _conflict("PIPELINE_OVER_RANKS PER_RANK_DATA", "all stages must read the same samples"),
-    _conflict("PIPELINE_OVER_RANKS DGC", "DGC reduces over all ranks, not over those of one stage"),
     _conflict("PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING", "stages have no common step at which to skip an update"),
-    *(
-        _conflict(f"{pipeline} {name}", 'it needs the gradients of all stages at once; `schedule="gpipe"` in one process has them')
-        for pipeline in ("PIPELINE_OVER_RANKS", "ASYNC_PIPELINE")
-        for name in ("GLOBAL_CLIPPING", "ACCUMULATION", "EMA")
-    ),
-    _conflict("EPOCH_PIPELINE MID_EPOCH_CHECKPOINTS", "no checkpoint holds the minibatches in flight; use `every_epochs`"),
-    _conflict("EPOCH_PIPELINE ROLLBACK", "the minibatches in flight would continue after a rollback; use `TerminateOnNaN`"),
     _conflict("POWER_SGD DGC", "both compress the same matrices"),
 )
 

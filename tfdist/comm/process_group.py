@@ -17,6 +17,7 @@ from tfdist.comm.backends.local import connect
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
+from tfdist.comm.graph_state import graph_state
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.step_clock import StepClock
@@ -120,6 +121,8 @@ class ProcessGroup:
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
+            if self.is_isolated and not tf.executing_eagerly():  # or a collective within a host would add a barrier of all ranks
+                graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():
                 return total
             is_even, expected = fingerprint >= EVEN, samples * self.active_world.size
@@ -212,7 +215,7 @@ class ProcessGroup:
 
     def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Each value as its owner has it."""
-        return self._executor.from_owners(values, owners)
+        return self._global_executor.from_owners(values, owners)
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, where their lengths may differ."""
@@ -222,7 +225,7 @@ class ProcessGroup:
 
     def in_order(self, collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
         """Runs a subgroup's collective after all earlier ones, under a name that is equal on all ranks."""
-        return self._executor.send(collective, "subgroup", in_order=True)
+        return self._global_executor.send(collective, "subgroup", in_order=True)
 
     def all_gather_samples(self, copies: Sequence[Samples]) -> Samples:
         """The samples of all replicas in the order of the batch, given those of this rank's."""

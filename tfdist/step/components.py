@@ -68,9 +68,11 @@ class SyncPolicy(Component):
     Attributes:
         has_local_steps: Whether ranks ever take steps without waiting for each other.
         has_client_data: Whether each rank trains on data of its own, of which others may have more or less.
+        staleness: By how many steps gradients are delayed in local steps.
     """
 
     has_local_steps = has_client_data = False
+    staleness = 0
 
     @property
     def pending_steps(self) -> int | None:
@@ -87,6 +89,10 @@ class SyncPolicy(Component):
     def exchange(self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[Gradient]:
         """What the optimizer gets in a local step, given the mean gradients of this rank's samples, and their number if known."""
         return gradients
+
+    def sum_over_peers(self, value: tf.Tensor) -> tf.Tensor:
+        """Adds up a number over the ranks that take a local step together."""
+        return value
 
     def record_samples(self, samples: int | tf.Tensor) -> None:
         """Counts a local step."""
@@ -113,6 +119,10 @@ class SyncPolicy(Component):
 
     def join(self, model: keras.Model) -> None:
         """Creates, on a worker that joins, the variables that it will receive."""
+
+    def sharing_state(self) -> contextlib.AbstractContextManager[None]:
+        """A context in which this rank's own optimizer state counts as replicated, so that joining workers receive it."""
+        return contextlib.nullcontext()
 
     def variables(self) -> list[tf.Variable]:
         """Its own variables, which are the same on all ranks."""

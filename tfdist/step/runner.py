@@ -165,7 +165,7 @@ class StepRunner:
             if world.has_peers:
                 is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
                 total = self.group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
-            if self.group.is_isolated:
+            if self.group.is_isolated and not hasattr(step.model, "tfdist_features"):  # a pipeline records its own
                 self.sync.record_samples(total if is_known else 1)
             step.samples, step.counts = (total, counts) if is_known else (None, None)
             if is_known and (world.has_peers or not _are_equal_constants(counts)):
@@ -194,6 +194,7 @@ class StepRunner:
             if total is not None and self.context.step is not None:
                 totals[index] = total
                 self.context.step.reduced.add(id(variable))
+        to_owners = to_owners and not self.group.is_isolated  # a sync policy takes all gradients
         owned = {index: pair for index, pair in enumerate(pairs) if to_owners and index not in sharded}
         rest = {index: pair for index, pair in enumerate(pairs) if index not in totals and index not in owned}
         if rest:

@@ -81,6 +81,7 @@ class Options:
             Feature.COMPRESSION: self.compression != "none" and self.compression,
             Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
             Feature.SHARDING: self.shard_optimizer or None,
+            Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
             Feature.ELASTIC: backend.is_elastic,
             Feature.KERAS_2: backend.is_elastic and not KERAS_3,  # asked only then: it makes tfdist choose a Keras package
@@ -141,7 +142,7 @@ def assemble(options: Options) -> Assembly:
         runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
     elif groups:
         runner.updater = OptimizerSharding(runner, groups)
-        if not has_several_devices:
+        if sync is None and not has_several_devices:
             runner.weights = TableSharding(runner, coordinator, groups, options.fusion_bytes)
     elif options.shard_weights and control.rank == 0:
         notice(_log, "There is only one process to shard over: shard_weights=%r does nothing.", options.shard_weights)
@@ -151,7 +152,7 @@ def assemble(options: Options) -> Assembly:
         runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, executor.host_reducer, options.algorithm)
     if sync is not None:
         runner.sync = policy = policy_for(sync)(sync, runner)
-        runner.state.register("sync", policy)
+        runner.state.register("background sync", policy)  # saved before "compression", whose residuals it may still be writing
     synchronize_process_settings(world, control, coordinator)
     if isinstance(runner.recovery, ElasticRecovery):
         publish_backend(backend.name, runner.recovery.members, coordinator)

@@ -80,4 +80,4 @@ class FederatedAveraging(Sync):
 
     @property
     def features(self) -> Features:
-        return {**super().features, Feature.FEDERATED: True, Feature.PROXIMAL: self.proximal or None}
+        return {**super().features, Feature.FEDERATED: True}

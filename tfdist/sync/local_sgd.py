@@ -72,6 +72,9 @@ class LocalSGD(Sync):
 
     @property
     def features(self) -> Features:
-        is_plain = (self.start_step, self.scope, self.fragments) == (0, "ranks", 1)
-        streams = {Feature.BACKGROUND_SYNC: self.fragments > 1 and f"fragments={self.fragments}"}
-        return {**super().features, **streams, Feature.STATEFUL_SYNC: not is_plain and self.get_config()}
+        return {
+            **super().features,
+            Feature.BACKGROUND_SYNC: self.fragments > 1 and f"fragments={self.fragments}",
+            Feature.RANK_SYNC: self.scope == "ranks" and type(self).__name__,
+            Feature.STATEFUL_SYNC: (self.scope, self.fragments) != ("ranks", 1) and self.get_config(),
+        }
