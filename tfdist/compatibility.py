@@ -72,7 +72,6 @@ CONFLICTS = (
     _conflict("GLOBAL_SHARDING SYNC", 'only the ranks of a host take their steps together; use `shard_optimizer="hosts"`'),
     _conflict("SHARDING SYNC KFAC", "K-FAC's factors are not reduced in local steps"),
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
-    _conflict("SHARDING EMA KERAS_2", "Keras 2 updates the average of all variables in the optimizer's step"),
     _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"),
     _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
     _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),

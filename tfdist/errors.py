@@ -76,6 +76,10 @@ class CommunicationError(TfdistError, ConnectionError):
     """Another rank cannot be reached."""
 
 
+class StateLostError(TfdistError, RuntimeError):
+    """An elastic job has lost all ranks that held some of its state, and must restart from a checkpoint."""
+
+
 class MissingPackageError(TfdistError, ImportError):
     """A feature needs a package of one of tfdist's extras."""
 

@@ -221,6 +221,18 @@ class Updater(Component):
         """Has gradients reduced to where they are needed; None for those that only other ranks need."""
         return reduce([gradient for gradient, _ in pairs], None)
 
+    def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
+        """See `StepRunner.update`."""
+        result = apply(self.select(optimizer, pairs))
+        self.publish([variable for _, variable in pairs])
+        return result
+
+    def before_step(self) -> None:
+        """Before the snapshot of an elastic job's training step."""
+
+    def rebalance(self, *, is_leaving: bool | None = None) -> None:
+        """Moves state to its new holders if ranks have changed, or if each says whether it is leaving; all ranks must call it."""
+
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         """What this rank updates."""
         return pairs

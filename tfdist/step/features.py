@@ -5,7 +5,7 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss
+from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss, sparsifies
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist.compatibility import Feature, Features
 from tfdist.step.runner import runner_of
@@ -18,7 +18,7 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
     all_nested = list(nested(optimizer))
     in_use = {
         Feature.ACCUMULATION: accumulates(optimizer),
-        Feature.DGC: any(getattr(each, "wants_local", False) and not hasattr(each, "accumulates") for each in all_nested),
+        Feature.DGC: sparsifies(optimizer),
         Feature.EMA: any(getattr(each, "use_ema", False) for each in all_nested),
         Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
         Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),

@@ -278,9 +278,7 @@ class StepRunner:
 
     def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
         """Has `apply` update what this rank owns, and publishes it; an optimizer that updates everything need not call this."""
-        result = apply(self.updater.select(optimizer, pairs))
-        self.updater.publish([variable for _, variable in pairs])
-        return result
+        return self.updater.update(optimizer, pairs, apply)
 
     def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
         """Runs a collective operation on variables, which takes effect on all ranks that remain, or on none."""

@@ -27,6 +27,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
+from tfdist.sharding.redundant import RedundantSharding
 from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
@@ -122,7 +123,7 @@ def assemble(options: Options) -> Assembly:
     coordinator.compare("HierarchicalStrategy", {"strategy": settings})
 
     topology, sync = devices.topology, options.sync
-    groups = shard_groups(topology, options.shard_weights or options.shard_optimizer)
+    groups = [] if backend.is_elastic else shard_groups(topology, options.shard_weights or options.shard_optimizer)
     has_several_devices = topology.num_replicas > topology.size
     check_compatible({Feature.WEIGHT_SHARDING: options.shard_weights or None, Feature.SEVERAL_DEVICES: has_several_devices})
     reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, [] if options.shard_weights else groups)
@@ -138,7 +139,9 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
-    if groups and options.shard_weights:
+    if backend.is_elastic and options.shard_optimizer:
+        runner.updater = RedundantSharding(runner)
+    elif groups and options.shard_weights:
         runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
     elif groups:
         runner.updater = OptimizerSharding(runner, groups)
