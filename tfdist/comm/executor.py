@@ -1,60 +1,46 @@
-"""The executor: runs collectives on a backend, in buckets and in the same order on all ranks."""
+"""The executor: divides collectives into buckets, and chooses the reducer of each."""
 
-import collections
-import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
 
-import numpy as np
 import tensorflow as tf
 
+from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
 from tfdist.comm.coordinator import Coordinator
-from tfdist.comm.graph_state import distinct, graph_state
 from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
-from tfdist.comm.reducers.base import BucketReducer, Message, Steps
+from tfdist.comm.reducers.base import are_known, BucketReducer, is_worth_compressing, Steps, when_due
+from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
-from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
-from tfdist.errors import RankMismatchError
-from tfdist.plans.buckets import full_bytes, plan_buckets, plan_gradients, plan_owner_buckets
-from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
+from tfdist.comm.sequencer import Sequencer
+from tfdist.comm.tensors import cast, Copies, size_bytes
+from tfdist.plans.buckets import plan_buckets, plan_gradients
+from tfdist.xla.scopes import cut_after_buckets, is_compiled
 
-_Result = TypeVar("_Result")
-# A smaller message is bound by latency, not by bandwidth.
-_WORTH_COMPRESSING_BYTES = 16 * 2**10
 _SMALL_BYTES = 32 * 2**10
 
 
-class Executor:
-    """Runs collectives, in a `tf.function` or eagerly, in one order on all ranks.
-
-    ```
-    token -> barrier -> token ... -> bucket 0 -> token -> bucket 1 -> token     a backend that needs an order
-    token -> barrier -> token ... -> bucket 0, bucket 1                         one that matches by name
-    ```
-
-    A graph sends nothing before its barrier, so a rank that does something else, or has left, is detected before the others wait
-    for it. Each `->` through the token, a variable, makes TensorFlow keep the program order, also between functions, loops and
-    conditions, which it would otherwise run concurrently.
+class Executor(Sequencer):
+    """Runs collectives on lists of tensors, bucket by bucket.
 
     `fusion_bytes` limits a bucket; see `plan_gradients`. `compressed_reducer` is for gradients, and is `exact_reducer` without
-    compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
+    compression; `small_reducer` is for a few kilobytes.
 
     Attributes:
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.
         overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs more than overlap gains.
-        clock: Times what is traced while it is set.
-        mismatch: The error that a barrier has raised, of which TensorFlow passes on only the text.
+        factory: Creates the reducers that depend on the topology; only a strategy's executor has one.
     """
+
+    factory: ReducerFactory
+    _owner_reducer: OwnerReducer  # only if the optimizer is sharded
 
     def __init__(
         self,
@@ -63,49 +49,28 @@ class Executor:
         fusion_bytes: int,
         exact_reducer: BucketReducer,
         compressed_reducer: BucketReducer,
-        owner_reducer: OwnerReducer | None = None,
         small_reducer: BucketReducer | None = None,
     ) -> None:
-        self._backend, self._coordinator, self._fusion_bytes = backend, coordinator, fusion_bytes
-        self.local, self.host_reducer = LocalDevices(), exact_reducer
+        super().__init__(backend, coordinator)
+        self.local, self.host_reducer, self._fusion_bytes = LocalDevices(), exact_reducer, fusion_bytes
         self.overlaps = self.fills_buckets = False
-        self.clock: StepClock | None = None
-        self.mismatch: RankMismatchError | None = None
         self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
-        self._owner_reducer: Any = owner_reducer  # None unless the optimizer is sharded
-        self.compresses, self.is_low_rank = compressed_reducer is not exact_reducer, compressed_reducer.is_low_rank
-        if not backend.is_alone:
-            self._token = host_variable(0, tf.int64)
 
-    def barrier(
-        self, purpose: Callable[[], str], value: int | tf.Tensor, fingerprint: int | tf.Tensor = 0, *, maximum: bool = False
-    ) -> tf.Tensor:
-        """Runs `Coordinator.barrier` before all else that this graph sends; returns the sum, or the maximum, as int64.
+    def reconfigure(self, topology: Topology, shard_groups: Sequence[Sequence[int]] | None = None) -> None:
+        """Creates the reducers of compression and sharding for the current ranks, all of which must call it and trace again."""
+        self.factory.topology = topology
+        self._compressed_reducer = self.factory.compressed(self._exact_reducer)
+        if shard_groups:
+            self._owner_reducer = self.factory.to_owners(shard_groups)
 
-        `purpose` is called each time the barrier runs, not when it is traced.
-        """
-        if self._backend.is_alone:
-            return tf.cast(value, tf.int64)
+    @property
+    def compresses(self) -> bool:
+        return self._compressed_reducer is not self._exact_reducer
 
-        def exchange(number: np.ndarray, checksum: np.ndarray) -> np.ndarray:
-            with contextlib.nullcontext() if self.clock is None else self.clock.waiting():
-                try:
-                    if maximum:
-                        return np.array(max(self._coordinator.gather(purpose(), int(number))), np.int64)
-                    return np.array(self._coordinator.barrier(purpose(), int(number), int(checksum)), np.int64)
-                except RankMismatchError as error:
-                    self.mismatch = error
-                    raise
-
-        if tf.executing_eagerly():
-            return tf.constant(exchange(np.asarray(value), np.asarray(fingerprint)))
-        with tf.device("CPU:0"):
-            numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
-            total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
-        total.set_shape([])
-        graph_state()["barrier"] = total
-        return total
+    @property
+    def is_low_rank(self) -> bool:
+        return self._compressed_reducer.is_low_rank
 
     @functools.cached_property
     def background(self) -> BackgroundReducer:
@@ -115,13 +80,14 @@ class Executor:
 
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
-        return _are_known(sent) and sum(map(size_bytes, sent)) <= _SMALL_BYTES
+        return are_known(sent) and sum(map(size_bytes, sent)) <= _SMALL_BYTES
 
     def all_reduce(self, values: list[Copies], state: ReducerState | None = None) -> list[tf.Tensor]:
         """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
         if self._backend.is_alone or not values:
             return self.local.all_reduce(values)
-        return self._timed([copies[0] for copies in values], lambda: self._all_reduce_when_due(values, state))
+        reduce = functools.partial(self._all_reduce, values)
+        return self._timed([copies[0] for copies in values], lambda: when_due(self._compressed_reducer, state, reduce))
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, by rank."""
@@ -130,59 +96,50 @@ class Executor:
         with tf.device(self.local.first):
             return self._timed([tensor], lambda: self.send(lambda name: self._backend.all_gather(tensor, name), "gather"))
 
-    def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
-        return send() if self.clock is None or tf.executing_eagerly() else self.clock.sending(values, send)
-
-    def _all_reduce_when_due(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
-        """Compresses only from the reducer's `start_step` on."""
-        start_step = self._compressed_reducer.start_step
-        if state is None or not start_step:
-            return self._all_reduce(values, state)
-        with tf.device("CPU:0"):
-            is_due = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1) > start_step
-        return list(tf.cond(is_due, lambda: self._all_reduce(values, state), lambda: self._all_reduce(values, None)))
-
     def _all_reduce(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
         # The small reducer blocks, so in a large all-reduce even small buckets avoid it: others become ready meanwhile.
         exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]
-            total_bytes = sum(map(size_bytes, firsts))
-            is_worth_it = firsts[0].dtype == tf.float32 and _are_known(firsts) and total_bytes >= _WORTH_COMPRESSING_BYTES
-            if state is None or not self.compresses or not is_worth_it:
+            if state is None or not self.compresses or not is_worth_compressing(firsts):
                 return exact_reducer.only_steps(on_wire) if len(bucket) == len(values) else exact_reducer.steps(on_wire)
-            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {total_bytes} bytes"))
+            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes"))
 
         # A low-rank reducer is bound by the number of messages, not by their bytes.
         plan = plan_buckets if self.fills_buckets or (state is not None and self.is_low_rank) else plan_gradients
         return self._in_buckets(values, steps, plan)
 
-    def to_owners(self, values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+    def to_owners(self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None) -> list[tf.Tensor]:
         """Reduce-scatter: like `all_reduce`, but each sum arrives only at its owner; other ranks get None."""
-        return self._by_owner(self._owner_reducer.to_owners, values, owners)
+        if state is not None and self.is_low_rank:  # each rank needs the sums of the factors, for its residual and its next step
+            totals = self.all_reduce(values, state.within(f"{len(values)} owned"))
+            return [total if owner == self._owner_reducer.rank else None for total, owner in zip(totals, owners, strict=True)]
+
+        def steps(number: int, tensors: list[tf.Tensor], places: Sequence[int]) -> Steps:
+            return self._owner_reducer.to_owners(tensors, places, state and state.within(f"owned {number}"))
+
+        return self._by_owner(steps, values, owners)
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Broadcasts each value from its owner."""
-        found = self._by_owner(self._owner_reducer.from_owners, [[value] for value in values], owners)
+        found = self._by_owner(
+            lambda number, *bucket: self._owner_reducer.from_owners(*bucket), [[each] for each in values], owners
+        )
         return [own if value is None else value for value, own in zip(found, values, strict=True)]
 
     def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+        dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
+        chunks = Chunks(values, dtypes, owners, self._fusion_bytes, self._owner_reducer.size)
+
+        def steps(number: int, message: list[int], on_wire: list[Copies]) -> Steps:
+            places = [owners[chunks.sources[index]] for index in message]
+            results = yield from collective(number, self.local.all_reduce(on_wire), places)
+            return list(map(chunks.complete, message, results))
+
         # XLA computes values straight into their buckets, and would need a segment for each one that waits.
-        chunks = None if is_compiled() else Chunks(values, self._fusion_bytes // self._owner_reducer.size)
-        places = [owners[source] for source in chunks.sources] if chunks else owners
-
-        def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
-            results = yield from collective(self.local.all_reduce(on_wire), [places[index] for index in bucket])
-            return list(map(chunks.complete, bucket, results)) if chunks else results
-
-        def plan(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int) -> list[list[int]]:
-            return plan_owner_buckets(sizes_bytes, dtypes, places, full_bytes(sum(sizes_bytes), fusion_bytes))
-
-        if chunks is None:
-            return self._in_buckets(values, steps, plan)
-        found = zip(chunks.sources, self._in_buckets(chunks.values, steps, plan, is_bounded=True), strict=True)
-        whole = {source: result for source, result in found if result is not None}
+        found = self._in_buckets(chunks.values, steps, lambda *_: chunks.messages, is_bounded=not is_compiled())
+        whole = {source: result for source, result in zip(chunks.sources, found, strict=True) if result is not None}
         return [whole.get(source) for source in range(len(values))]
 
     def _in_buckets(
@@ -201,83 +158,6 @@ class Executor:
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
         return [None if result is None else cast(result, dtype) for result, dtype in given]
 
-    def _run(self, buckets: list[Steps], *, is_bounded: bool = False) -> list[list[tf.Tensor]]:
-        """Interleaves the buckets: the first message of a new one, then the next message of each active one.
-
-        If it `is_bounded`, a bucket is packed only once the last that is no longer active is unpacked, so that few are in memory.
-        """
-        sums: list[Copies] = [[] for _ in buckets]
-        replies: dict[int, object] = {}
-        in_flight: collections.deque[tuple[int, Message]] = collections.deque()
-        gate = []  # precedes the first bucket, whose preparation may start to send if it is on the host
-        if not tf.executing_eagerly() and self._backend is self._backend.host:
-            with outside_xla():
-                gate = [self._graph_barrier("reduce"), *([self._read_token()] if self._backend.in_order else [])]
-        waiting, active, unpacked = list(range(len(buckets))), list[int](), list[object]()
-        while waiting or active:
-            active = waiting[:1] + active
-            waiting = waiting[1:]
-            for bucket in list(active):
-                # Buckets are prepared in this order too, or the first one would wait for the work of others.
-                reply = replies.pop(bucket, None)
-                with tf.control_dependencies([] if is_bounded and reply is not None else gate + unpacked):
-                    message, sums[bucket] = _next(buckets[bucket], reply)
-                if message is None:
-                    unpacked = [each for each in (reply, *sums[bucket]) if is_bounded and each is not None]
-                    active.remove(bucket)
-                    continue
-                gate = gate if message.ready is None else [message.ready]
-                if message.is_started:
-                    in_flight.append((bucket, message))
-                    active.remove(bucket)
-                else:
-                    replies[bucket] = self.send(message.send, "reduce", in_order=message.in_order)
-        # Started messages are awaited last: a waiting thread is one less for the backward pass.
-        while in_flight:
-            bucket, message = in_flight.popleft()
-            with tf.control_dependencies(gate):
-                following, sums[bucket] = _next(buckets[bucket], self.send(message.send, "reduce"))
-            if following is not None:
-                gate = [following.ready]
-                in_flight.append((bucket, following))
-        return sums
-
-    def send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
-        """Runs one collective after the graph's barrier, under a name that is equal on all ranks."""
-        if tf.executing_eagerly():
-            return send(f"tfdist.{kind}.eager")
-        barrier, notes = self._graph_barrier(kind), graph_state()
-        number = notes["sent"] = notes.get("sent", 0) + 1
-        with tf.control_dependencies([barrier]), distinct(number), outside_xla():
-            if in_order or self._backend.in_order:
-                return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
-            result = send(f"tfdist.{kind}.{number}")
-        # A backend's operation may not be stateful: a rank that ignores its result would prune it, and the others would hang.
-        with outside_xla():
-            used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
-        with outside_xla(), tf.device("CPU:0"):
-            keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
-            # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
-            with tf.control_dependencies([keep_alive]):
-                self._token.assign_add(1)
-        return result
-
-    def _graph_barrier(self, kind: str) -> tf.Tensor:
-        if "barrier" not in graph_state():
-            self.barrier(lambda: f"{kind} tensors outside of a step", 0)
-        return graph_state()["barrier"]
-
-    def _in_order(self, operation: Callable[[], _Result]) -> _Result:
-        with outside_xla(), tf.control_dependencies([self._read_token()]):
-            result = operation()
-        with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(tf.nest.flatten(result)):
-            self._token.assign_add(1)
-        return result
-
-    def _read_token(self) -> tf.Tensor:
-        with tf.device("CPU:0"):
-            return self._token.read_value()
-
     def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
         """The dtype in which the backend adds: float32 for halves, which would overflow, and which some backends add slowly."""
         if dtype.name in self._backend.sum_dtypes:
@@ -292,15 +172,3 @@ def create_local_executor(local: LocalDevices | None = None) -> Executor:
     executor = Executor(backend, Coordinator(control), 0, reducer, reducer)
     executor.local = local or executor.local
     return executor
-
-
-def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
-    """The next message of a bucket, or its results."""
-    try:
-        return steps.send(reply), []
-    except StopIteration as end:
-        return None, end.value
-
-
-def _are_known(tensors: list[tf.Tensor]) -> bool:
-    return all(tensor.shape.is_fully_defined() for tensor in tensors)

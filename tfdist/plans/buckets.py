@@ -1,6 +1,7 @@
 """Gradient bucketing: which gradients are all-reduced, or reduce-scattered to their owners, together."""
 
 import bisect
+import collections
 import itertools
 from collections.abc import Sequence
 
@@ -8,6 +9,7 @@ DEFAULT_FUSION_BYTES = 16 * 2**20
 _SMALL_BYTES = 2**20
 _LEAST_BUCKETS = 8
 _MAX_PADDING = 1.05
+_CUT_BYTES = 256  # a slice that starts at a multiple of this is no copy
 
 
 def plan_gradients(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES) -> list[list[int]]:
@@ -87,7 +89,7 @@ def plan_owner_buckets(
     ```
 
     The shortest shard takes its owner's last remaining tensor, which the backward pass produces first. A bucket is full once it has
-    `fusion_bytes` and at most 5 % of padding, apart from that of owners with no tensors left, which no plan avoids.
+    `fusion_bytes` and at most 5 % of padding. So it may be large: see `cut_owner_bucket`.
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
@@ -97,14 +99,42 @@ def plan_owner_buckets(
     return buckets
 
 
+def cut_owner_bucket(
+    bucket: Sequence[int], sizes_bytes: Sequence[int], owners: Sequence[int], shard_bytes: int
+) -> list[list[tuple[int, range]]]:
+    """Cuts a bucket into messages with about `shard_bytes` at most for each owner; each lists tensors and spans of their bytes.
+
+    All shards are cut at the same offsets, also inside a tensor, which bounds memory and adds no padding but for alignment.
+
+    Example:
+        >>> cut_owner_bucket([2, 1, 0], [512, 1024, 512], [0, 1, 0], 512)
+        [[(2, range(0, 512)), (1, range(0, 512))], [(1, range(512, 1024)), (0, range(0, 512))]]
+    """
+    starts, ends = {}, collections.Counter[int]()
+    for index in bucket:
+        starts[index] = ends[owners[index]]
+        ends[owners[index]] += sizes_bytes[index]
+    longest = max(1, *ends.values())
+    messages: list[list[tuple[int, range]]] = [[] for _ in range(0, longest, shard_bytes)]
+    step = -(-longest // len(messages))
+    for index, start in starts.items():
+        size = sizes_bytes[index]
+        if not size:
+            messages[0].append((index, range(0)))
+        for number in range(start // step, -(-(start + size) // step)):
+            cuts = (-((start - each * step) // _CUT_BYTES) * _CUT_BYTES for each in (number, number + 1))
+            if span := range(*(min(max(cut, 0), size) for cut in cuts)):
+                messages[number].append((index, span))
+    return [message for message in messages if message]
+
+
 def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: int) -> list[int]:
     """Removes the tensors of one bucket from the owners' remaining ones."""
     bucket: list[int] = []
     shard_bytes = dict.fromkeys(left, 0)
     while any(left.values()):
-        longest, growing = max(shard_bytes.values()), [shard_bytes[owner] for owner in left if left[owner]]
-        is_level = any(longest * len(shards) <= _MAX_PADDING * sum(shards) for shards in (list(shard_bytes.values()), growing))
-        if bucket and is_level and longest * len(left) >= fusion_bytes:
+        total_bytes, sent_bytes = sum(shard_bytes.values()), max(shard_bytes.values()) * len(shard_bytes)
+        if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
             break
         owner = min((owner for owner in left if left[owner]), key=lambda owner: (shard_bytes[owner], -left[owner][-1]))
         bucket.append(left[owner].pop())

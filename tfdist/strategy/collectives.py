@@ -13,8 +13,9 @@ from tfdist.comm.executor import Executor
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
+from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
-from tfdist.comm.reducers.selection import create_compressed_reducer, create_owner_reducer, create_reducer, create_subgroups
+from tfdist.comm.reducers.selection import create_reducer, create_subgroups
 from tfdist.comm.reducers.small import SmallReducer
 from tfdist.compression import PowerSGD
 from tfdist.data.datasets.iterator import are_gpus
@@ -60,20 +61,18 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
     elif collectives is not None:
         exact, small = AfterLocalSum(exact, local), AfterLocalSum(small, local)
 
-    compressed = exact
-    if options.compression != "none" and topology.num_hosts > 1:
-        compressed = create_compressed_reducer(backend, topology, options.compression, exact, local.first if is_on_devices else "")
-        compressed = compressed if collectives is None else AfterLocalSum(compressed, local)
-    elif options.compression != "none" and control.rank == 0:
+    if options.compression != "none" and topology.num_hosts == 1 and control.rank == 0:
         message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."
         notice(_log, message, options.compression)
-    to_owners = create_owner_reducer(backend, topology, options.shard_groups) if options.shard_groups else None
 
     # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
     # Not in an elastic job: a worker that joins from another host would plan other buckets.
     fills = backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus and not backend.is_elastic
     fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
-    executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
+    executor = Executor(backend, coordinator, fusion_bytes, exact, exact, small)
+    device = local.first if is_on_devices else ""
+    executor.factory = ReducerFactory(backend, topology, options.compression, device, None if collectives is None else local)
+    executor.reconfigure(topology, options.shard_groups)
     executor.local, executor.host_reducer = local, by_host
     executor.overlaps, executor.fills_buckets = topology.num_hosts > 1 or is_on_devices, fills
     return executor

@@ -1,13 +1,16 @@
 """The bucket reducer interface."""
 
 import abc
-from collections.abc import Callable, Generator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 import tensorflow as tf
 
 from tfdist.comm.reducers.reducer_state import ReducerState
-from tfdist.comm.tensors import Copies
+from tfdist.comm.tensors import Copies, size_bytes
+
+_Result = TypeVar("_Result")
+_WORTH_COMPRESSING_BYTES = 16 * 2**10  # a smaller message is bound by latency, not by bandwidth
 
 
 class Message(NamedTuple):
@@ -27,6 +30,8 @@ class Message(NamedTuple):
 
 
 Steps = Generator[Message, Any, list[tf.Tensor]]
+FlatSteps = Generator[Message, tf.Tensor, tf.Tensor]
+"""The same for one flat tensor."""
 
 
 class BucketReducer(abc.ABC):
@@ -60,6 +65,38 @@ class BucketReducer(abc.ABC):
     def only_steps(self, values: list[Copies]) -> Steps:
         """The same for the only bucket of an all-reduce, with which nothing can overlap."""
         return self.steps(values)
+
+
+def run_steps(steps: Generator[Message, tf.Tensor, _Result], send: Callable[[Callable[[str], tf.Tensor]], tf.Tensor]) -> _Result:
+    """Has `send` run each message in turn, where there are no buckets to interleave."""
+    reply = None
+    while True:
+        try:
+            message = steps.send(reply)
+        except StopIteration as end:
+            return end.value
+        reply = send(message.send)
+
+
+def when_due(
+    reducer: BucketReducer, state: ReducerState | None, reduce: Callable[[ReducerState | None], list[tf.Tensor]]
+) -> list[tf.Tensor]:
+    """Calls `reduce` with the state from the reducer's `start_step` on, and with None before."""
+    if state is None or not reducer.start_step:
+        return reduce(state)
+    with tf.device("CPU:0"):
+        is_due = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1) > reducer.start_step
+    return tf.nest.flatten(tf.cond(is_due, lambda: reduce(state), lambda: reduce(None)))
+
+
+def is_worth_compressing(tensors: Sequence[tf.Tensor]) -> bool:
+    """Whether a bucket is of float32, and large enough."""
+    return tensors[0].dtype == tf.float32 and are_known(tensors) and sum(map(size_bytes, tensors)) >= _WORTH_COMPRESSING_BYTES
+
+
+def are_known(tensors: Sequence[tf.Tensor]) -> bool:
+    """Whether all shapes are static."""
+    return all(tensor.shape.is_fully_defined() for tensor in tensors)
 
 
 def sum_copies(values: list[Copies]) -> list[tf.Tensor]:

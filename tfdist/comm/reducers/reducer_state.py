@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from tfdist.xla.placement import short_name
+
+VARIABLE_NAME = "tfdist_reducer_state"
+_LOCAL = "local: "
 
 
 class _Variable(NamedTuple):
@@ -21,34 +26,45 @@ class ReducerState:
     """Named variables of reducers, in nested scopes."""
 
     def __init__(self, parent: ReducerState | None = None, name: str = "") -> None:
-        self._name = name
+        self.name = name
         self.variables: dict[str, _Variable] = {} if parent is None else parent.variables
         self._saved: dict[str, np.ndarray] = {} if parent is None else parent._saved
 
     def within(self, name: str) -> ReducerState:
         """A nested scope, whose variables also belong to this one."""
-        return ReducerState(self, f"{self._name}{name}/")
+        return ReducerState(self, f"{self.name}{name}/")
+
+    def local(self, name: str, layout: Sequence[int] | None) -> ReducerState:
+        """A nested scope whose variables other ranks need not have. They fit only this rank, in this layout of ranks."""
+        return self.within(f"{_LOCAL}{name} {zlib.crc32(repr(layout).encode()):08x}")
 
     def variable(
-        self, name: str, initializer: Callable[[], tf.Tensor], *, is_residual: bool = False, device: str = "CPU:0"
+        self,
+        name: str,
+        initializer: Callable[[], tf.Tensor],
+        *,
+        is_residual: bool = False,
+        device: str = "CPU:0",
+        shape: Sequence[int] | None = None,
     ) -> tf.Variable:
-        """Gets a variable, or creates it with its restored value or else that of `initializer`.
+        """Gets a variable, or creates it with its restored value or else that of `initializer`; again if it has another `shape`.
 
         A residual is what this rank has not sent: it differs by rank, and the sum counts. Other variables are equal on all ranks.
         """
-        name = f"{self._name}{name}"
-        if name not in self.variables:
+        name = f"{self.name}{name}"
+        if name not in self.variables or not self.variables[name].value.shape.is_compatible_with(shape):
             with tf.init_scope(), tf.device(device), _only_on(device):
                 initial, saved = initializer(), self._saved.pop(name, None)
                 if saved is not None and saved.shape == tuple(initial.shape):  # shards for another number of hosts are dropped
                     initial = saved
-                variable = tf.Variable(initial, trainable=False, name="tfdist_reducer_state")
+                # A strategy expects the same variables on all ranks.
+                variable = (ResourceVariable if is_local(name) else tf.Variable)(initial, trainable=False, name=VARIABLE_NAME)
             self.variables[name] = _Variable(variable, is_residual)
         return self.variables[name].value
 
     def rescale(self, factor: float | tf.Tensor) -> None:
         """Multiplies the residuals, which are in the units of the gradients; a factor of 1 costs nothing."""
-        residuals = [value for name, (value, is_residual) in self.variables.items() if is_residual and name.startswith(self._name)]
+        residuals = [value for name, (value, is_residual) in self.variables.items() if is_residual and name.startswith(self.name)]
 
         def multiply() -> tf.Tensor:
             for value in residuals:
@@ -65,6 +81,11 @@ class ReducerState:
             saved = self._saved.pop(name, None)
             fits = saved is not None and saved.shape == tuple(variable.shape)
             variable.assign(saved if fits else tf.zeros_like(variable))
+
+
+def is_local(name: str) -> bool:
+    """Whether a variable is in a scope of `ReducerState.local`."""
+    return _LOCAL in name
 
 
 def _only_on(device: str) -> contextlib.AbstractContextManager[None]:

@@ -13,10 +13,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.background import BackgroundReducer
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
-from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.native import NativeReducer
-from tfdist.comm.reducers.to_owner import OwnerReducer
-from tfdist.compression import COMPRESSORS, PowerSGD
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import choose, names_for, PLANS
 from tfdist.plans.cost import Network
@@ -25,6 +22,8 @@ from tfdist.plans.plan import Plan
 _log = logging.getLogger(__name__)
 
 ALGORITHMS = ("auto", "engine", *PLANS)
+Groups = Sequence[Sequence[int]]
+"""Disjoint groups that cover all ranks."""
 
 
 def create_reducer(communicator: Communicator, topology: Topology, algorithm: str, on_gpus: bool) -> BucketReducer:
@@ -70,30 +69,24 @@ class Planner:
         return PlannedAllReduce(PlanRunner(self._communicator.backend.transport), make_plan)  # type: ignore[arg-type]
 
 
-def create_compressed_reducer(
-    backend: Backend, topology: Topology, compression: str | PowerSGD, exact: BucketReducer, device: str = ""
-) -> BucketReducer:
-    """The reducer that compresses between hosts; on a device, if one is given."""
-    if isinstance(compression, PowerSGD):
-        return LowRankReducer(compression, exact, device)
-    return HierarchicalReducer(*create_subgroups(backend, topology), COMPRESSORS[compression](), device)
+def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:
+    """Divides each group by host, and by local rank; if its hosts have different numbers of its ranks, each counts as a host."""
+    inside, across = list[Sequence[int]](), list[Sequence[int]]()
+    for group in map(set, groups):
+        hosts = [found for ranks in topology.groups if (found := tuple(rank for rank in ranks if rank in group))]
+        hosts = hosts if len(set(map(len, hosts))) == 1 else [(rank,) for rank in sorted(group)]
+        inside += hosts
+        across += [list(ranks) for ranks in zip(*hosts, strict=True)]
+    return inside, across
 
 
-def create_owner_reducer(backend: Backend, topology: Topology, groups: Sequence[Sequence[int]]) -> OwnerReducer:
-    """The reducer for sharding within groups, which are all ranks, or those of each host."""
-    if len(groups) == 1:
-        return OwnerReducer(create_subgroup(backend, groups))
-    return OwnerReducer(*create_subgroups(backend, topology))
-
-
-def create_subgroups(backend: Backend, topology: Topology) -> tuple[Subgroup, Subgroup]:
-    """The ranks of this host, and those with this local rank on each host; on uneven hosts each rank counts as a host."""
-    inside = topology.groups if topology.is_even else [(rank,) for rank in range(topology.size)]
-    across = [list(ranks) for ranks in zip(*inside, strict=True)]
+def create_subgroups(backend: Backend, topology: Topology, groups: Groups = ()) -> tuple[Subgroup, Subgroup]:
+    """The ranks of this host, and those with this local rank on each host; among all ranks, or within this rank's group."""
+    inside, across = by_host(topology, groups or [range(topology.size)])
     return create_subgroup(backend, inside), create_subgroup(backend, across)
 
 
-def create_subgroup(backend: Backend, groups: Sequence[Sequence[int]]) -> Subgroup:
+def create_subgroup(backend: Backend, groups: Groups) -> Subgroup:
     """This rank's subgroup among disjoint groups; all ranks must call it."""
     if backend.transport is None:
         return backend.group(groups)

@@ -1,15 +1,19 @@
 """Reduce-scatter to the owners of values, and all-gather from them."""
 
+import collections
 import itertools
 from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist.comm.backends.p2p.buffer_pool import ALIGNMENT_BYTES
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.reducers.base import Message, Steps
+from tfdist.comm.reducers.base import is_worth_compressing, Message, Steps
+from tfdist.comm.reducers.compressed import CompressedReduceScatter
 from tfdist.comm.reducers.packing import join, split
-from tfdist.comm.tensors import Copies, size_bytes
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
+from tfdist.plans.buckets import cut_owner_bucket, full_bytes, plan_owner_buckets
+from tfdist.xla.scopes import is_compiled
 
 _MIN_CHUNK_BYTES = 2**20
 
@@ -24,20 +28,23 @@ class OwnerReducer:
     ```
 
     Together they send as much as an all-reduce, if the shards are of similar size. If `group` is the ranks of one host, each
-    owner also all-reduces its shard with the corresponding owners on other hosts, `across`.
+    owner also all-reduces its shard with the corresponding owners on other hosts, `across`. Weights are never `compressed`.
     """
 
-    def __init__(self, group: Subgroup, across: Subgroup | None = None) -> None:
-        self._group, self._across, self.size = group, across, group.size
+    def __init__(self, group: Subgroup, across: Subgroup | None = None, compressed: CompressedReduceScatter | None = None) -> None:
+        self._group, self._across, self._compressed = group, across, compressed
+        self.size, self.rank = group.size, group.rank
 
-    def to_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> Steps:
-        """Sums each value over all ranks; None for the values that other ranks own."""
-        shards = self._shards(values, owners)
+    def to_owners(self, values: list[tf.Tensor], owners: Sequence[int], state: ReducerState | None = None) -> Steps:
+        """Sums each value over all ranks, exactly unless a state is given; None for the values that other ranks own."""
+        shards, across = self._shards(values, owners), self._across
         packed = join([value for shard in shards for value in shard])
-        shard = yield Message(lambda name: self._group.reduce_scatter(packed, name), packed)
-        across = self._across
-        if across is not None:
-            shard = yield Message(lambda name: across.all_reduce(shard, name), shard)
+        if self._compressed is not None and state is not None and is_worth_compressing([packed]):
+            shard = yield from self._compressed.steps(packed, state)
+        else:
+            shard = yield Message(lambda name: self._group.reduce_scatter(packed, name), packed)
+            if across is not None:
+                shard = yield Message(lambda name: across.all_reduce(shard, name), shard)
         owned = iter(split(shard, shards[self._group.rank]))
         return [next(owned) if owner == self._group.rank else None for owner in owners]
 
@@ -63,39 +70,44 @@ class OwnerReducer:
 
 
 class Chunks:
-    """Cuts large values, so that a bucket need not hold a whole one for every rank, and joins their results.
+    """Plans the buckets of values, cuts large ones into messages of about `fusion_bytes`, and joins the results.
 
     Attributes:
         values: The copies of each chunk; views, not new tensors.
         sources: The index of the value that each chunk is of.
+        messages: The indices of the chunks of each.
     """
 
-    def __init__(self, values: list[Copies], chunk_bytes: int) -> None:
-        cut = [list(zip(*(_cut(copy, max(chunk_bytes, _MIN_CHUNK_BYTES)) for copy in copies), strict=True)) for copies in values]
-        self.values = [list(copies) for chunks in cut for copies in chunks]
-        self.sources = [source for source, chunks in enumerate(cut) for _ in chunks]
+    def __init__(self, values: list[Copies], dtypes: list[tf.DType], owners: Sequence[int], fusion_bytes: int, ranks: int) -> None:
         self._shapes = [copies[0].shape for copies in values]
-        self._starts = [0, *itertools.accumulate(map(len, cut))]
-        self._results: dict[int, tf.Tensor] = {}
+        sizes = [shape.num_elements() * dtype.size for shape, dtype in zip(self._shapes, dtypes, strict=True)]
+        buckets = plan_owner_buckets(sizes, [dtype.name for dtype in dtypes], owners, full_bytes(sum(sizes), fusion_bytes))
+        # In a compiled step cutting and joining are copies, which pay only for a bucket that dwarfs the others.
+        shard_bytes = max(fusion_bytes // ranks, _MIN_CHUNK_BYTES)
+        shard_bytes = 2 * max([shard_bytes, *sizes]) if is_compiled() else shard_bytes
+        messages = [message for bucket in buckets for message in cut_owner_bucket(bucket, sizes, owners, shard_bytes)]
+        chunks, numbers = list(itertools.chain(*messages)), itertools.count()
+        self.messages = [[next(numbers) for _ in message] for message in messages]
+        self.values = [[_cut(copy, span, dtypes[source].size) for copy in values[source]] for source, span in chunks]
+        self.sources = [source for source, _ in chunks]
+        self._counts = collections.Counter(self.sources)
+        self._results: dict[int, dict[int, tf.Tensor]] = collections.defaultdict(dict)
 
     def complete(self, index: int, result: tf.Tensor | None) -> tf.Tensor | None:
         """Takes a chunk's result; for the last of a value it returns the whole, which keeps no bucket alive."""
-        if result is None:
+        source = self.sources[index]
+        if result is not None:
+            self._results[source][index] = result
+        if len(self._results[source]) < self._counts[source]:
             return None
-        self._results[index], source = result, self.sources[index]
-        indices = range(self._starts[source], self._starts[source + 1])
-        if not all(each in self._results for each in indices):
-            return None
-        parts = [self._results.pop(each) for each in indices]
-        # A snapshot copies only what shares its buffer.
-        return tf.raw_ops.Snapshot(input=result) if len(parts) == 1 else tf.reshape(tf.concat(parts, 0), self._shapes[source])
+        parts = self._results.pop(source)
+        if len(parts) > 1:
+            return tf.reshape(tf.concat([parts[each] for each in sorted(parts)], 0), self._shapes[source])
+        return result if is_compiled() else tf.raw_ops.Snapshot(input=result)  # it copies only what shares its buffer
 
 
-def _cut(tensor: tf.Tensor, chunk_bytes: int) -> list[tf.Tensor]:
-    count, length = -(-size_bytes(tensor) // chunk_bytes), tensor.shape.num_elements()
-    if count <= 1:
-        return [tensor]
-    step = -(-length // (count * ALIGNMENT_BYTES)) * ALIGNMENT_BYTES  # an aligned slice is no copy
+def _cut(tensor: tf.Tensor, span_bytes: range, itemsize: int) -> tf.Tensor:
+    if len(span_bytes) // itemsize == tensor.shape.num_elements():
+        return tensor
     with tf.device(tensor.device):
-        flat = tf.reshape(tensor, [-1])
-        return [tf.slice(flat, [start], [min(step, length - start)]) for start in range(0, length, step)]
+        return tf.slice(tf.reshape(tensor, [-1]), [span_bytes.start // itemsize], [len(span_bytes) // itemsize])

@@ -4,6 +4,8 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist.comm.reducers.base import is_worth_compressing, run_steps
+from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import with_lengths
 from tfdist.plans.shards import Layout
 from tfdist.step.context import StepContext
@@ -24,6 +26,18 @@ class ShardCollectives:
         self._inside = self._group.split_on_devices(groups) or self._group.split(groups)
         self._across = (self._group.split_on_devices(across) or self._group.split(across)) if len(groups) > 1 else None
         self.size, self.place = self._inside.size, self._inside.rank
+        self._compressed = self._group.reducers.reduce_scatter(groups) if self._group.compresses else None
+        self.states: list[ReducerState | None] = []  # of the gradients of the step that is traced; None for an exact sum
+
+    def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
+        """Creates a gradient's residuals, which the traced step may rescale; returns its number for `reduce_scatter`."""
+        if self._compressed is None or not is_worth_compressing([gradient]):
+            state = None
+        elif state is not None:
+            layout = Layout.of(tuple(gradient.shape), self.size)
+            self._compressed.create_residuals(layout.padded_rows * layout.width * self.size, state)
+        self.states.append(state)
+        return len(self.states) - 1
 
     def last_message(self) -> list[tf.Tensor]:
         """The result of the latest in the current graph, if there is one."""
@@ -38,7 +52,7 @@ class ShardCollectives:
             gathered = gathered if words is flat else tf.reshape(tf.bitcast(gathered, flat.dtype), [-1])
             return tf.reshape(_first(gathered, layout.rows * layout.width), shape)
 
-    def reduce_scatter(self, tensor: tf.Tensor, layout: Layout) -> tf.Tensor:
+    def reduce_scatter(self, tensor: tf.Tensor, layout: Layout, number: int) -> tf.Tensor:
         """This rank's shard of the sum over all ranks. Half precision is summed as float32, since it could overflow."""
         length, rows = layout.padded_rows * layout.width, len(layout.rows_of(self.place))
 
@@ -48,8 +62,12 @@ class ShardCollectives:
 
         with tf.device(self._group.device):
             wide = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
-            total = self._send(reduce, _padded(wide, length * self.size), length)
-            total = total if self._across is None else self._send(self._across.all_reduce, total, length)
+            flat, state = _padded(wide, length * self.size), self.states[number]
+            if self._compressed is not None and state is not None:
+                total = run_steps(self._compressed.steps(flat, state), lambda send: self._in_order(send, flat))
+            else:
+                total = self._send(reduce, flat, length)
+                total = total if self._across is None else self._send(self._across.all_reduce, total, length)
             return tf.cast(tf.reshape(_first(total, rows * layout.width), [rows, layout.width]), tensor.dtype)
 
     def all_gather_numbers(self, numbers: Sequence[tf.Tensor]) -> list[tf.Tensor]:
@@ -84,10 +102,14 @@ class ShardCollectives:
             return tf.broadcast_to(tf.reshape(found, shape), shape)  # tells the compiler that only `shape` decides on its size
 
     def _send(self, collective: Callable[[tf.Tensor, str], tf.Tensor], tensor: tf.Tensor, length: int) -> tf.Tensor:
+        result = self._in_order(lambda name: collective(tensor, name), tensor)
+        result.set_shape([length])
+        return result
+
+    def _in_order(self, send: Callable[[str], tf.Tensor], tensor: tf.Tensor) -> tf.Tensor:
         if self._context.step is not None:
             self._context.step.record_reduction([tensor])
-        result = self._group.in_order(lambda name: collective(tensor, name))
-        result.set_shape([length])
+        result = self._group.in_order(send)
         result.graph.tfdist_last_message = [result]
         return result
 

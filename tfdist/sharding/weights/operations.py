@@ -30,9 +30,14 @@ _GRADIENT = "tfdist_reduce_scatter"
 _CHEAP = ELEMENTWISE | IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
 
 
-def mark_gradient(gradient: tf.Tensor) -> tf.Tensor:
+def mark_gradient(gradient: tf.Tensor, number: int) -> tf.Tensor:
     """Stands for the sum of a gradient over all ranks, until the partitioner replaces it."""
-    return tf.raw_ops.Identity(input=gradient, name=_GRADIENT)
+    return tf.raw_ops.Identity(input=gradient, name=f"{_GRADIENT}.{number}.")
+
+
+def number_of_gradient(op: tf.Operation) -> int:
+    """The number that `mark_gradient` was given."""
+    return int(op.name.rpartition("/")[2].split(".")[1])
 
 
 def is_marked_gradient(op: tf.Operation) -> bool:

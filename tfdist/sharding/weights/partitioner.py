@@ -87,7 +87,8 @@ class Partitioner:
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
         are_special = [isinstance(each, Lazy | Sharded) for each in inputs]
         if operations.is_marked_gradient(op):
-            return [self._schedule.reduce_scatter(self._schedule.whole(inputs[0]), tuple(op.outputs[0].shape))], after
+            gradient, number = self._schedule.whole(inputs[0]), operations.number_of_gradient(op)
+            return [self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)], after
         if operations.may_inline(op) and (any(are_special) or not op.node_def.attr["_XlaMustCompile"].b):
             with tf.device(op.device), tf.control_dependencies(after):
                 return self._inline(body_of(op, "f"), inputs)

@@ -77,11 +77,11 @@ class Schedule:
         with tf.device(whole.device):  # a slice may be a view, which would keep the whole alive
             return tf.gather(tf.reshape(whole, layout[:2]), tf.range(rows.start, rows.stop))
 
-    def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...]) -> Lazy:
+    def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...], number: int) -> Lazy:
         """The sum over all ranks. It is sent with the next block's gathers at the latest."""
         layout = Layout.of(shape, self.collectives.size)
         gradient.set_shape(shape)
-        total = Lazy(shape, layout, functools.partial(self.collectives.reduce_scatter, gradient, layout), is_update=True)
+        total = Lazy(shape, layout, functools.partial(self.collectives.reduce_scatter, gradient, layout, number), is_update=True)
         self._current.gradients.append(total)
         return total
 

@@ -16,6 +16,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, model_variables, training_variables_of, unwrap, variable_path
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import graph_state
+from tfdist.comm.reducers.reducer_state import ReducerState, VARIABLE_NAME
 from tfdist.comm.tensors import Gradient, size_bytes
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.integration.variables import MirroredVariable
@@ -67,7 +68,8 @@ class WeightSharding(Weights):
         return True
 
     def on_variable_created(self, variable: tf.Variable) -> None:
-        if size_bytes(variable) >= shards.min_sharded_bytes(self._fusion_bytes):
+        is_residual = VARIABLE_NAME in variable.name  # which differs by rank
+        if size_bytes(variable) >= shards.min_sharded_bytes(self._fusion_bytes) and not is_residual:
             self._shard(variable)
 
     def _shard(self, variable: tf.Variable) -> None:
@@ -94,18 +96,18 @@ class WeightSharding(Weights):
         if sharded := _sharded_among(variables):
             self._store.synchronize(sharded)
 
-    def reduce_scatter(self, gradient: Gradient) -> tf.Tensor | None:
+    def reduce_scatter(self, gradient: Gradient, state: ReducerState | None = None) -> tf.Tensor | None:
         step, (local,) = self._context.step, self._context.copies(gradient)
         if step is None or not self._store.is_in_step or isinstance(local, tf.IndexedSlices) or not step.reaches(()):
             return None
-        return mark_gradient(self._context.weighted(local, may_branch=False)[0])
+        return mark_gradient(self._context.weighted(local, may_branch=False)[0], self._collectives.add_gradient(local, state))
 
     def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
-        self._store.is_in_step = True
+        self._collectives.states, self._store.is_in_step = [], True
         try:
             return self._partition(step, run_phases)
         finally:
-            self._store.is_in_step = False
+            self._collectives.states, self._store.is_in_step = [], False
 
     def _partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
         def traced() -> _Result:

@@ -1,0 +1,101 @@
+"""Compression among ranks that may change."""
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.p2p.backend import PlannedSubgroup
+from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
+from tfdist.comm.reducers.hierarchical import HierarchicalReducer
+from tfdist.comm.reducers.low_rank import LowRankReducer
+from tfdist.comm.reducers.packing import join, split
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Copies
+from tfdist.compression import COMPRESSORS, PowerSGD
+from tfdist.compression.base import Compressor
+
+
+class ElasticReducer(BucketReducer):
+    """Compresses from the first `connect` on, with residuals that fit any topology.
+
+    Encoded messages use TCP under every backend: the subgroups of MPI and Horovod do not survive the loss of a rank.
+    """
+
+    def __init__(self, compression: str | PowerSGD, exact: BucketReducer, device: str = "") -> None:
+        self._compression, self._exact, self._device = compression, exact, device
+        self._transports: dict[int, TcpTransport] = {}
+        self._subgroups: dict[int, PlannedSubgroup] = {}  # inside this host, and across hosts
+        self.is_connected = False
+        if isinstance(compression, PowerSGD):
+            self.start_step, self.is_low_rank = compression.start_step, True
+
+    def connect(self, mesh: Mesh, ranks: Sequence[int], topology: Topology) -> None:
+        """Continues with these mesh ranks, all of which call it; graphs must then be traced again."""
+        self.is_connected = True
+        if self.is_low_rank:
+            return
+        hosts = topology.groups if topology.is_even else [(rank,) for rank in range(topology.size)]
+        inside = [[ranks[index] for index in host] for host in hosts]
+        for level, groups in enumerate((inside, list(map(list, zip(*inside, strict=True))))):
+            mine = next(group for group in groups if mesh.rank in group)
+            if level in self._transports:
+                self._transports[level].connect(mine)
+            else:
+                self._transports[level] = TcpTransport(mesh, mine)
+            self._subgroups[level] = PlannedSubgroup(self._transports[level])
+
+    def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
+        if not self.is_connected:
+            return self._exact.steps(values)
+        if isinstance(self._compression, PowerSGD):
+            return LowRankReducer(self._compression, self._exact, self._device).steps(values, state)
+        compressor = COMPRESSORS[self._compression]()
+        if compressor.keeps_error:
+            return self._with_error_feedback(values, _ErrorRecorder(compressor), state or ReducerState())
+        return self._encoded(values, compressor)
+
+    def _encoded(self, values: list[Copies], compressor: Compressor) -> Steps:
+        steps, reply = HierarchicalReducer(self._subgroups[0], self._subgroups[1], compressor, self._device).steps(values), None
+        try:
+            while True:
+                reply = yield steps.send(reply)._replace(in_order=True)  # Horovod would impose no order
+        except StopIteration as end:
+            return list(end.value)
+
+    def _with_error_feedback(self, values: list[Copies], recorder: "_ErrorRecorder", state: ReducerState) -> Steps:
+        """Keeps the errors of both encodings at their places in the whole bucket, whose shards move when ranks change."""
+        inside, across, local = self._subgroups[0], self._subgroups[1], sum_copies(values)
+        flat = join(local)
+        residual = state.variable("bucket", lambda: tf.zeros(flat.shape), is_residual=True, device=self._device or "CPU:0")
+        (total,) = yield from self._encoded([[flat + residual]], recorder)
+        of_rows, of_sum = recorder.errors
+        error = tf.reshape(_as_row(of_rows + _as_row(of_sum, across), inside), [-1])[: flat.shape[0]]
+        error = error * (inside.size * across.size) if recorder.divide_first else error
+        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))  # infinity and NaN were sent as such
+        return split(total, local)
+
+
+class _ErrorRecorder(Compressor):
+    """Encodes as another compressor does, and leaves the errors to its caller."""
+
+    def __init__(self, compressor: Compressor) -> None:
+        self._compressor, self.divide_first = compressor, compressor.divide_first
+        self.errors: list[tf.Tensor] = []
+
+    def encode(self, x: tf.Tensor) -> tf.Tensor:
+        if self.errors:  # what was received may have no static shape
+            x = tf.reshape(x, [1, self.errors[0].shape[1]])
+        wire = self._compressor.encode(x)
+        self.errors.append(tf.ensure_shape(x - self.decode(wire, x.shape[1]), x.shape))
+        return wire
+
+    def decode(self, wire: tf.Tensor, length: int) -> tf.Tensor:
+        return self._compressor.decode(wire, length)
+
+
+def _as_row(values: tf.Tensor, group: PlannedSubgroup) -> tf.Tensor:
+    """A matrix with a row for each rank: the values in this rank's, and zeros in the others."""
+    return tf.pad(tf.reshape(values, [1, -1]), [[group.rank, group.size - 1 - group.rank], [0, 0]])

@@ -1,0 +1,76 @@
+"""Creates the reducers of compression and sharding, which depend on the topology."""
+
+import dataclasses
+import itertools
+
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.backend import Backend
+from tfdist.comm.local_devices import LocalDevices
+from tfdist.comm.reducers.base import BucketReducer
+from tfdist.comm.reducers.compressed import CompressedCollectives, CompressedReduceScatter
+from tfdist.comm.reducers.device import AfterLocalSum
+from tfdist.comm.reducers.hierarchical import HierarchicalReducer
+from tfdist.comm.reducers.low_rank import LowRankReducer
+from tfdist.comm.reducers.selection import by_host, create_subgroup, create_subgroups, Groups
+from tfdist.comm.reducers.subgroup import SubgroupReducer
+from tfdist.comm.reducers.to_owner import OwnerReducer
+from tfdist.compression import COMPRESSORS, PowerSGD
+
+
+@dataclasses.dataclass
+class ReducerFactory:
+    """All ranks must call its methods together, since they connect subgroups.
+
+    Attributes:
+        device: Where buckets and residuals stay; empty for the host.
+        local: Adds a rank's copies before compression, if collectives connect its devices.
+    """
+
+    backend: Backend
+    topology: Topology
+    compression: str | PowerSGD
+    device: str = ""
+    local: LocalDevices | None = None
+
+    @property
+    def _compresses(self) -> bool:
+        return self.compression != "none" and self.topology.num_hosts > 1
+
+    def compressed(self, exact: BucketReducer) -> BucketReducer:
+        """The all-reduce of gradients; `exact` if nothing is compressed."""
+        if not self._compresses:
+            return exact
+        if isinstance(self.compression, PowerSGD):
+            reducer: BucketReducer = LowRankReducer(self.compression, exact, self.device)
+        else:
+            inside, across = create_subgroups(self.backend, self.topology)
+            reducer = HierarchicalReducer(inside, across, COMPRESSORS[self.compression](), self.device)
+        return reducer if self.local is None else AfterLocalSum(reducer, self.local)
+
+    def to_owners(self, groups: Groups) -> OwnerReducer:
+        """The reducer for sharding within groups, which are all ranks, or those of each host."""
+        inside = create_subgroup(self.backend, groups)
+        across = create_subgroup(self.backend, list(zip(*groups, strict=True))) if len(groups) > 1 else None
+        return OwnerReducer(inside, across, self.reduce_scatter(groups))
+
+    def reduce_scatter(self, groups: Groups) -> CompressedReduceScatter | None:
+        """The compressed one for such groups; None without an elementwise compressor."""
+        if not self._compresses or isinstance(self.compression, PowerSGD):
+            return None
+        hosts, peers = by_host(self.topology, groups) if len(groups) == 1 else (groups, list(zip(*groups, strict=True)))
+        inside, across = create_subgroup(self.backend, hosts), create_subgroup(self.backend, peers)
+        collectives = CompressedCollectives(inside, across, COMPRESSORS[self.compression](), self.device)
+        return CompressedReduceScatter(collectives, list(itertools.chain(*peers)) if len(groups) == 1 else None)
+
+    def within(self, groups: Groups, rank: int) -> SubgroupReducer:
+        """The all-reduce of gradients within this rank's group, through host memory."""
+        backend, ranks = self.backend.host, next(group for group in groups if rank in group)
+        inside, across = create_subgroups(backend, self.topology, groups)
+        exact: BucketReducer = HierarchicalReducer(inside, across)
+        if not self._compresses or across.size == 1:
+            compressed = exact
+        elif isinstance(self.compression, PowerSGD):
+            compressed = LowRankReducer(self.compression, exact)
+        else:
+            compressed = HierarchicalReducer(inside, across, COMPRESSORS[self.compression]())
+        return SubgroupReducer(ranks, exact, compressed, needs_graph=backend.transport is None)
