@@ -77,6 +77,7 @@ CONFLICTS = (
     _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
     _conflict("WEIGHT_SHARDING PIPELINE", "both decide which rank holds a variable"),
     _conflict("WEIGHT_SHARDING SYNC", "ranks gather weights from each other in every step"),
+    _conflict("WEIGHT_SHARDING POWER_SGD", "PowerSGD needs a residual of full size on every rank; use `bf16` or `int8`"),
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),

@@ -18,8 +18,10 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
+from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
+from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, copies_of, gather_strings, Gradient, host_variable, merge_duplicates
 from tfdist.errors import RankMismatchError, UnsupportedError
@@ -92,6 +94,14 @@ class ProcessGroup:
     def split(self, groups: Sequence[Sequence[int]]) -> Subgroup:
         """This rank's subgroup among disjoint groups of ranks."""
         return create_subgroup(self._backend, groups)
+
+    @property
+    def reducers(self) -> ReducerFactory:
+        return self._global_executor.factory
+
+    def split_reducer(self, groups: Sequence[Sequence[int]]) -> SubgroupReducer:
+        """The all-reduce of gradients within that subgroup, which compresses between hosts."""
+        return self.reducers.within(groups, self.global_world.rank)
 
     def split_on_devices(self, groups: Sequence[Sequence[int]]) -> Subgroup | None:
         """The same among the ranks' first devices; None if gradients pass through host memory."""
@@ -178,7 +188,7 @@ class ProcessGroup:
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
-            sums = self._executor.to_owners(tensors, [owners[index] for index in dense])
+            sums = self._executor.to_owners(tensors, [owners[index] for index in dense], state)
         totals = dict(zip(dense, sums, strict=True))
         with outside_xla(Outside.DYNAMIC):
             return [totals[i] if i in totals else sparse[i]() for i in range(len(values))]

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batch_source import BatchSource
@@ -195,7 +196,7 @@ class Weights(Component):
         """Traces a step so that it works on shards."""
         return run_phases()
 
-    def reduce_scatter(self, gradient: Gradient) -> tf.Tensor | None:
+    def reduce_scatter(self, gradient: Gradient, state: ReducerState | None = None) -> tf.Tensor | None:
         """The reduced gradient of a sharded variable; None if it must be all-reduced."""
         return None
 

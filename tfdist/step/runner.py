@@ -189,11 +189,15 @@ class StepRunner:
                     copy.set_shape(variable.shape)
         sharded = {index: pair for index, pair in enumerate(pairs) if placement_of(pair[1]).is_sharded}
         totals: dict[int, Gradient | None] = {}
+        step = self.context.step
+        if step is not None and pairs:
+            step.first_reduced = pairs[0][1]
         for index, (gradient, variable) in sharded.items() if self.noise_scale_meter is None else ():
-            total = self.weights.reduce_scatter(gradient)
-            if total is not None and self.context.step is not None:
+            total = self.weights.reduce_scatter(gradient, step and self._reducer_state(step).within(f"sharded {index}"))
+            if total is not None and step is not None:
                 totals[index] = total
-                self.context.step.reduced.add(id(variable))
+                step.reduced.add(id(variable))
+                step.num_reductions += len(totals) == len(pairs)  # the next exchange has residuals of its own
         to_owners = to_owners and not self.group.is_isolated  # a sync policy takes all gradients
         owned = {index: pair for index, pair in enumerate(pairs) if to_owners and index not in sharded}
         rest = {index: pair for index, pair in enumerate(pairs) if index not in totals and index not in owned}
@@ -207,7 +211,7 @@ class StepRunner:
         step, variables = self.context.step, [variable for _, variable in pairs]
         if step is None:
             return self._reduce([gradient for gradient, _ in pairs])
-        step.first_reduced, step.reduced = variables[0], step.reduced | set(map(id, variables))
+        step.reduced = step.reduced | set(map(id, variables))
         totals = self._reduce_with_metrics(step, [gradient for gradient, _ in pairs])
         if not self.group.is_isolated:
             return totals
@@ -264,12 +268,16 @@ class StepRunner:
         """Sums values as they are, as part of the step whose barrier checks that all ranks do so; see `ProcessGroup.all_reduce`."""
         step, state = self.context.step, None
         if step is not None and may_compress:
-            state = step.reducer_state = self.compression_state.current(step.first_reduced).within(str(step.num_reductions))
+            state = self._reducer_state(step)
         if step is not None:
             step.record_reduction([copies[0] for copies in values])
         elif self.group.active_world.has_peers and tf.executing_eagerly():
             self.group.barrier(lambda: f"all-reduce {len(values)} values")
         return self.group.all_reduce(values, state, owners, merges_slices=step is None or step.merges_slices)
+
+    def _reducer_state(self, step: Step) -> ReducerState:
+        step.reducer_state = self.compression_state.current(step.first_reduced).within(str(step.num_reductions))
+        return step.reducer_state
 
     def rescale_residuals(self, factor: tf.Tensor) -> None:
         """Multiplies the residuals that compression holds of the last exchange, whose loss scale has changed."""
