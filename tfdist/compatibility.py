@@ -49,6 +49,8 @@ class Feature(enum.Enum):
     STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `scope` and `fragments`"
     STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
     SYNC = "`sync`"
+    TIED_OVER_RANKS = "a weight that stages on different ranks share"
+    WEIGHT_PREDICTION = '`schedule="spectrain"`'
     WEIGHT_SHARDING = "`shard_weights`"
 
 
@@ -101,6 +103,11 @@ CONFLICTS = (
     _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
     _conflict("PIPELINE_OVER_RANKS PER_RANK_DATA", "all stages must read the same samples"),
     _conflict("PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING", "stages have no common step at which to skip an update"),
+    _conflict("ASYNC_PIPELINE GLOBAL_CLIPPING", "a stage updates before earlier ones have their gradients; use `clipnorm`"),
+    _conflict("ASYNC_PIPELINE ACCUMULATION LOSS_SCALING", "stages would skip different batches; use `async_microbatches`"),
+    _conflict("WEIGHT_PREDICTION SHARDING", 'every replica predicts weights from the optimizer state; use `"stash"`'),
+    _conflict("WEIGHT_PREDICTION DGC", 'sparse updates do not repeat, and each rank has its own momentum; use `"stash"`'),
+    _conflict("TIED_OVER_RANKS DGC", "each stage would send other elements of it"),
     _conflict("POWER_SGD DGC", "both compress the same matrices"),
 )
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import TypeAlias, TypeVar
+from typing import Protocol, TypeAlias, TypeVar
 
 import tensorflow as tf
 
@@ -25,6 +25,24 @@ Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
 """Gradients with their variables, as optimizers take them."""
 Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradient]]
 """Reduces gradients over all replicas; given an owner for each, to that rank only."""
+
+
+class StageExchange(Protocol):
+    """Takes over the runner's exchanges while a pipeline over ranks updates a stage, which only `size` ranks hold."""
+
+    size: int
+
+    def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Sums the gradients of all the stage's variables."""
+
+    def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Sums any tensors."""
+
+    def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
+        """Concatenates tensors whose lengths may differ."""
+
+    def clip(self, gradients: Sequence[tf.Tensor], norm: float) -> list[tf.Tensor]:
+        """Clips the stage's gradients by the norm of those of all stages."""
 
 
 class Component:

@@ -32,7 +32,7 @@ from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.compiled import run_with_xla
-from tfdist.step.components import Component, Pairs, Recovery, SyncPolicy, Updater, Weights
+from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater, Weights
 from tfdist.step.context import StepContext
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
@@ -83,6 +83,7 @@ class StepRunner:
         self.state.register("compression", self.compression_state)
         self.recovery, self.sync, self.weights, self.updater = Recovery(), SyncPolicy(), Weights(), Updater()
         self.noise_scale_meter: NoiseScaleMeter | None = None
+        self.stage: StageExchange | None = None
 
     @property
     def components(self) -> Sequence[Component]:
@@ -187,6 +188,8 @@ class StepRunner:
             for copy in gradient.values if isinstance(gradient, tf.distribute.DistributedValues) else (gradient,):
                 if isinstance(copy, tf.Tensor):
                     copy.set_shape(variable.shape)
+        if self.stage is not None:
+            return self.stage.exchange([self.context.copies(gradient)[0] for gradient, _ in pairs])
         sharded = {index: pair for index, pair in enumerate(pairs) if placement_of(pair[1]).is_sharded}
         totals: dict[int, Gradient | None] = {}
         step = self.context.step
@@ -248,11 +251,13 @@ class StepRunner:
             with outside_xla():
                 total = within.all_reduce(joined, f"tfdist.subgroup.{number}")
             return split(total, gradients)
+        if self.stage is not None:
+            return self.stage.exchange_dense(gradients)
         return self.all_reduce([[gradient] for gradient in gradients], may_compress=True)
 
     def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
         """All-gathers the elements that each rank has selected of its gradients."""
-        return self.group.all_gather(selected)
+        return self.group.all_gather(selected) if self.stage is None else self.stage.exchange_sparse(selected)
 
     def exchange_deltas(self, deltas: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
         """All-reduces what local steps have changed, after `round_barrier`; compressed if a state holds the residuals."""

@@ -143,14 +143,14 @@ def assemble(options: Options) -> Assembly:
         runner.updater = RedundantSharding(runner)
     elif groups and options.shard_weights:
         runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
-    elif groups:
+    elif groups and options.pipelined <= 1:
         runner.updater = OptimizerSharding(runner, groups)
-        if sync is None and not has_several_devices:
+        if sync is None and not options.pipelined and not has_several_devices:
             runner.weights = TableSharding(runner, coordinator, groups, options.fusion_bytes)
     elif options.shard_weights and control.rank == 0:
         notice(_log, "There is only one process to shard over: shard_weights=%r does nothing.", options.shard_weights)
     if options.pipelined > 1:
-        runner.updater = StageRanks(runner, backend, options.pipelined)
+        runner.updater = StageRanks(runner, backend, options.pipelined, groups)
     if backend.is_elastic:
         runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, executor.host_reducer, options.algorithm)
     if sync is not None:
