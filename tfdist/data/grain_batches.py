@@ -36,9 +36,9 @@ class GrainBatches:
     def rows(self, index: int, start: int, stop: int) -> object:
         return self.collate([self.fetch(each) for each in self.indices(index)[start:stop]])
 
-    def each(self, function: Callable[[int], object]) -> Iterable[object]:
+    def each(self, function: Callable[[int], object], start: int = 0) -> Iterable[object]:
         """Maps a function over the batch indices, in the threads or processes that the user asked for."""
-        return self.read(sys.modules["grain"].MapDataset.range(self.length).map(function))
+        return self.read(sys.modules["grain"].MapDataset.range(start, self.length).map(function))
 
 
 def read_grain(given: object) -> GrainBatches | None:

@@ -10,10 +10,13 @@ import tensorflow as tf
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN
 from tfdist.data.batches import shard_bounds
+from tfdist.data.local_shards import layout_of
 from tfdist.errors import UnsupportedError
 
 FINGERPRINT_KEY, SHARDS_KEY = "tfdist_mark", "tfdist_parts"
 """The keys of an element: the batch's fingerprint, and the shards of this rank's replicas."""
+PLACE_KEY = "tfdist_place"
+"""In an elastic job also: the index of the batch, followed by the layout for which it was read."""
 _EXTRA_READS = 0.05
 _CONTRACT = "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each rank reads its own shard."
 
@@ -40,18 +43,24 @@ class ShardReader:
     """
 
     def __init__(self, batches: PartialBatches, world: World, origin: str = "") -> None:
-        self._batches, self._world, self._origin = batches, world, origin
+        self._batches, self.world, self._origin = batches, world, origin
         self._is_deterministic = False
 
     def __getitem__(self, index: int) -> dict[str, object]:
-        world, count = self._world, int(self._batches.num_rows(index))
+        world, count = self.world, int(self._batches.num_rows(index))
         shards = tuple(self.read(index, *shard_bounds(count, replica, world.num_replicas)) for replica in world.parts)
         # All ranks read the first sample of so few batches that they read at most 5 % more.
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
         fingerprint = _fingerprint([index, count, self._origin], compared) % EVEN + (count % world.num_replicas == 0) * EVEN
-        return {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards}
+        place = {PLACE_KEY: np.array([index, *layout_of(world)])} if world.is_elastic else {}
+        return {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards, **place}
+
+    def reread(self, index: int, world: World) -> dict[str, object]:
+        """Reads a batch for other ranks, and later batches too."""
+        self.world = world
+        return self[index]
 
     def probe(self) -> None:
         """Reads one sample twice: if it is not augmented at random, whole samples are compared from now on, not only labels."""

@@ -19,6 +19,7 @@ _INSTEAD = {
     "flat_map": "map after it",
     "interleave": "map after it",
     "to a file": "cache in memory",
+    "cached batches": "cache before `batch`",
 }
 _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
@@ -93,6 +94,13 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
     """
     plan = _of_batches(dataset)
     return plan if plan.is_sharded else _all_global(plan)
+
+
+def with_global_batch_caches(node: Node) -> Node:
+    """The same pipeline for an elastic job, where cached shards would become stale."""
+    if node.kind == "cache":
+        return dataclasses.replace(node, why_global=lambda: "cached batches must fit any number of ranks")
+    return node if node.kind in BATCHES else dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
 
 
 def _all_global(plan: ShardingPlan) -> ShardingPlan:

@@ -16,12 +16,13 @@ class InputTracker:
     Attributes:
         dataset: The user's dataset that was iterated last; None if none was.
         trains_on_global_batches: Whether every rank needs all samples in `fit`, as the stages of a pipeline do.
+        is_sharded: Whether the running step of an elastic job has been given this rank's shard.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self.dataset: tf.data.Dataset | None = None
-        self.trains_on_global_batches = False
+        self.trains_on_global_batches = self.is_sharded = False
 
     @property
     def batch_size(self) -> int | None:
@@ -29,8 +30,9 @@ class InputTracker:
         return None if self.dataset is None else static_batch_size(self.dataset)
 
     def reads_global_batches(self, call: Call | None) -> bool:
-        """Whether each rank reads all samples in a Keras method; elastic ranks do, to take over those of a lost one."""
-        return (self._group.global_world.is_elastic and call is not None) or (self.trains_on_global_batches and is_trained_on(call))
+        """Whether a Keras method's steps get global batches; elastic ranks hold them, to take over the samples of a lost one."""
+        is_elastic = self._group.global_world.is_elastic and call is not None and not self.is_sharded
+        return is_elastic or (self.trains_on_global_batches and is_trained_on(call))
 
     def describe(self) -> str:
         """What is known of the dataset, as JSON."""

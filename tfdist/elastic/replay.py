@@ -1,4 +1,4 @@
-"""Keeps the batch of a Keras 3 step and the variables before it, so that it is replayed when a rank is lost in it."""
+"""Keeps the batches of a Keras 3 execution and the variables before it, so that it is replayed when a rank is lost in it."""
 
 from __future__ import annotations
 
@@ -8,32 +8,41 @@ from typing import TYPE_CHECKING
 
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call
+from tfdist._compat.calls import current_call, passes_whole_batch
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
+from tfdist.data.batches import take_shard
+from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.local_shards import LocalShards, PendingBatch
+from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Operation
+from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.state.store import Snapshot, StateStore
+from tfdist.step.features import pipeline_features
+from tfdist.step.runner import runner_of
 
 if TYPE_CHECKING:
     from tfdist.elastic.recovery import ElasticRecovery
 
 
 class ReplayableStep:
-    """Replaces a model's train, test or predict function, and holds each batch until its step is committed."""
+    """Replaces a model's train, test or predict function, and holds the batches of an execution until it is committed."""
 
     def __init__(self, model: keras.Model, name: str, recovery: ElasticRecovery) -> None:
         self._model, self._name, self._function, self._recovery = model, name, getattr(model, name), recovery
         self._num_retraces = recovery.num_retraces
 
     def __call__(self, given: Iterable[object]) -> object:
-        # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to a `tf.function`.
-        batches = given if isinstance(given, list | tuple) else list(itertools.islice(given, 1))
         call = current_call()
         trains = self._name == "train_function" and call is not None and call.method == "fit"
-        return self._recovery.run_step(lambda: self._step(batches), self._model, trains=trains)
+        is_pipeline = self._name == "train_function" and bool(pipeline_features(self._model))
+        count = steps_of_execution()[0] if is_pipeline else self._model.steps_per_execution
+        # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to a `tf.function`.
+        batches = given if isinstance(given, list | tuple) else list(itertools.islice(given, count))
+        return self._recovery.run_step(lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains)
 
-    def _step(self, batches: Sequence[object]) -> object:
+    def _step(self, batches: Sequence[object], *, is_pipeline: bool) -> object:
         if not batches:
             raise StopIteration
         if self._num_retraces != self._recovery.num_retraces:  # the graph has the old number of ranks as a constant
@@ -41,7 +50,29 @@ class ReplayableStep:
             getattr(self._model, f"make_{self._name}")(force=True)
             self._function = getattr(self._model, self._name)
             setattr(self._model, self._name, self)
-        return self._function(batches)
+        if is_pipeline:
+            return self._pipeline_step(batches)
+        sharded = (LocalShards.of(batch.shards()) if isinstance(batch, PendingBatch) else batch for batch in batches)
+        # Lazily, so that each step's barrier compares the fingerprint of its own batch.
+        return self._function(list(sharded) if self._name == "predict_function" else sharded)
+
+    def _pipeline_step(self, batches: Sequence[object]) -> object:
+        """A pipeline takes its shards as they are, and is traced for a number of ranks."""
+        runner = runner_of(self._model.distribute_strategy)
+        world, runner.group.has_constants = runner.group.global_world, True
+
+        def shard(batch: object) -> object:
+            if isinstance(batch, PendingBatch):
+                return batch.shards()[0]
+            if runner.options.checks_input:
+                runner.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+            return take_shard(batch, world.first_replica, world.num_replicas)
+
+        runner.inputs.is_sharded = True
+        try:
+            return self._function(iter(batches) if passes_whole_batch(current_call()) else map(shard, batches))
+        finally:
+            runner.inputs.is_sharded = False
 
 
 class Transaction(Operation[object]):
@@ -50,27 +81,40 @@ class Transaction(Operation[object]):
     codecs = TENSOR_CODECS
 
     def __init__(
-        self, step: Callable[[], object], state: StateStore, variables: Callable[[], list[tf.Variable]], *, allows_join: bool
+        self,
+        step: Callable[[], object],
+        state: StateStore,
+        variables: Callable[[], list[tf.Variable]],
+        *,
+        allows_join: bool,
+        residuals: Residuals | None = None,
     ) -> None:
         self._step, self._state, self._variables, self.allows_join = step, state, variables, allows_join
         self._before: Snapshot = state.snapshot()
         self._after: list[tf.Tensor] = []
+        self._residuals, self._restore_residuals = residuals, residuals.snapshot() if residuals else None
 
     def run(self) -> object:
         result = self._step()
-        self._before = []  # the next step would have to copy whatever is still referenced
+        self._before, self._restore_residuals = [], None  # the next step would have to copy whatever is still referenced
         # A rank that is behind needs the values as they are now, before callbacks change them on all ranks alike.
         self._after = self._state.values_of(self._variables())
         return result
 
     def undo(self) -> None:
         self._state.restore(self._before)
+        if self._restore_residuals:
+            self._restore_residuals()
 
     def send(self, result: object, control: ControlPlane, root: int) -> None:
         self._state.send(self._variables(), self._after, control, root)
+        if self._residuals:
+            self._residuals.share(root)
         super().send(result, control, root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
         self._state.receive(self._variables(), control, root)
         self._after = self._state.values_of(self._variables())  # the root may be lost before all ranks have received them
+        if self._residuals:
+            self._residuals.catch_up(root)
         return super().receive(control, root)

@@ -19,26 +19,39 @@ RESIDUAL_PREFIX = f"kept {PARTIAL.key} "
 
 
 class CompressionState:
-    """Finds the reducer state of a step, and saves it in checkpoints."""
+    """Finds the reducer state of a step, and saves it in checkpoints.
+
+    Attributes:
+        of_rounds: The state of a sync policy's rounds.
+        loaded_residuals: The names of the residuals that checkpoints have held.
+    """
 
     has_local_state = False
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self._by_model: weakref.WeakKeyDictionary[keras.Model, ReducerState] = weakref.WeakKeyDictionary()
-        self._default = ReducerState()
+        self._default, self.of_rounds = ReducerState(), ReducerState()
+        self.loaded_residuals: set[str] = set()
+
+    def of_model(self, model: keras.Model) -> ReducerState:
+        return self._by_model.setdefault(model, ReducerState())
+
+    def keep_only(self, model: keras.Model) -> None:
+        """Forgets the state of other models, whose steps must be traced again."""
+        self._by_model = weakref.WeakKeyDictionary({model: self.of_model(model)})
 
     def current(self, variable: tf.Variable | None = None) -> ReducerState:
         """The state of the running model; in a custom training loop, that of the first variable whose gradient is reduced."""
         call = current_call()
         if call:
-            return self._by_model.setdefault(call.model, ReducerState())
+            return self.of_model(call.model)
         return self._default if variable is None else vars(variable).setdefault("tfdist_reducer_state", ReducerState())
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""
         state = {}
-        for name, (variable, is_residual) in self._by_model.setdefault(model, ReducerState()).variables.items():
+        for name, (variable, is_residual) in self.of_model(model).variables.items():
             if is_residual:
                 state[RESIDUAL_PREFIX + name] = Shard.row(PARTIAL.read_local(variable), self._group.rank, self._group.size)
             else:
@@ -48,4 +61,5 @@ class CompressionState:
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Loads them; the store has summed this rank's share of the residuals."""
         values = {key.split(" ", 2)[2]: saved for key, saved in state.items() if key.startswith("kept ")}
-        self._by_model.setdefault(model, ReducerState()).restore(values)
+        self.loaded_residuals |= {key.removeprefix(RESIDUAL_PREFIX) for key in state if key.startswith(RESIDUAL_PREFIX)}
+        self.of_model(model).restore(values)

@@ -59,7 +59,7 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strateg
     # Not for datasets that Keras creates from arrays, and not again for each `evaluate`.
     is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
     reports = world.size > 1 and world.rank == 0
-    if reports and not is_whole and source.plan.reasons and source.plan.has_global_map and is_of_user:
+    if reports and (world.is_elastic or not is_whole) and source.plan.reasons and source.plan.has_global_map and is_of_user:
         line = "Each rank maps all samples, since %s. See strategy.explain_input(dataset)."
         notice(_log, line, with_advice(source.plan.reasons[0]))
     if reports and is_trained_on(call) and source.may_differ:

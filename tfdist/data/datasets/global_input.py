@@ -19,14 +19,14 @@ from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.datasets.sharded_map import ShardedMap
 from tfdist.data.fingerprint import Coverage, has_labels
-from tfdist.data.sharding_plan import BATCHES, explain_plan, Node, plan_sharding, ShardingPlan
+from tfdist.data.sharding_plan import BATCHES, explain_plan, Node, plan_sharding, ShardingPlan, with_global_batch_caches
 from tfdist.errors import ArgumentTypeError
 
 InputCheck = Literal["auto", "every", "first", "off"]
 """What ranks compare of the data that they read; see `HierarchicalStrategy`."""
 
 _POLICY = tf.data.experimental.AutoShardPolicy
-_READ_AHEAD_STEPS = 2
+READ_AHEAD_STEPS = 2
 
 
 @dataclasses.dataclass(eq=False)
@@ -71,13 +71,16 @@ class GlobalInput(BatchSource):
     def plan(self) -> ShardingPlan:
         """What is applied to all samples, and what to this rank's own."""
         if self.shards_maps:
-            return plan_sharding(read_chain(self.whole))
+            chain = read_chain(self.whole)
+            return plan_sharding(with_global_batch_caches(chain) if self.is_whole else chain)
         return ShardingPlan(Node("as written", dataset=self.whole), "global")
 
     @property
     def padding(self) -> Padding:
-        if self.elements != "fingerprinted shards":
-            return ()
+        return self.padding_of_shards if self.elements == "fingerprinted shards" else ()
+
+    @functools.cached_property
+    def padding_of_shards(self) -> Padding:
         local = [Batching(each.node) for each in self.plan.walk() if each.node.kind in BATCHES and each.scope == "local"]
         return next((batching.padding for batching in local if batching.padding), ())
 
@@ -90,12 +93,12 @@ class GlobalInput(BatchSource):
         if self.world.size == 1:
             local, count = self.world.parts, self.world.num_replicas
             return fast_map(self.whole, lambda batch: tuple(take_shard(batch, each, count) for each in local), "shards", self.world)
-        sharded = ShardedMap(self.world, self.check, self._coverage).build(self._origin, self.plan)
+        sharded = ShardedMap(self.world, self.check, self.coverage).build(self.origin, self.plan)
         sharded = in_order(sharded.with_options(self.whole.options()))
-        return sharded.prefetch(_READ_AHEAD_STEPS) if self.reads_ahead else sharded
+        return sharded.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else sharded
 
     @property
-    def _coverage(self) -> Coverage:
+    def coverage(self) -> Coverage:
         """Stateful functions may augment differently on each rank, which is harmless: then only labels are compared."""
         if self.check == "every":
             return "all"
@@ -104,13 +107,13 @@ class GlobalInput(BatchSource):
     @property
     def may_differ(self) -> bool:
         """Whether Python code may yield different samples on each rank, with nothing of them being compared."""
-        is_covered = self.check == "off" or self._coverage != "labels" or has_labels(self.whole.element_spec)
+        is_covered = self.check == "off" or self.coverage != "labels" or has_labels(self.whole.element_spec)
         return not is_covered and bool(facts_of(self.whole)["Python"])
 
     @property
-    def _origin(self) -> int:
+    def origin(self) -> int:
         """The initial fingerprint. Where only labels are compared, it covers the facts of the dataset."""
-        if self._coverage != "labels":
+        if self.coverage != "labels":
             return 0
         facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}  # which may make no difference
         return zlib.crc32(json.dumps(facts).encode())
@@ -135,7 +138,7 @@ def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy in (_POLICY.FILE, _POLICY.OFF):
         return f"By the policy {policy.name}, each rank reads data of its own, and does all that is written for it."
-    return explain_plan(GlobalInput(dataset, world, shards_maps=policy != _POLICY.DATA).plan, world.size)
+    return explain_plan(GlobalInput(dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic).plan, world.size)
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:

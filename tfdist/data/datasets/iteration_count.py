@@ -20,7 +20,7 @@ def count_iterators(patch: Patch) -> None:
     @functools.wraps(create)
     def create_and_count(self: tf.data.Dataset) -> tf.data.Iterator:
         for each in sources(self):
-            if hasattr(each, "_seed2"):
+            if hasattr(each, "_seed2") or hasattr(each, "tfdist_original"):
                 setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
         return create(self)
 

@@ -24,6 +24,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def __init__(self, iterator: tf.data.Iterator, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> None:
         self._iterator, self._strategy, self._elements, self._padding = iterator, strategy, elements, padding
         self._ahead: ReadAhead | None = None
+        self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
 
     def __iter__(self) -> RankIterator:
         return self
@@ -97,7 +98,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             fingerprint, element = element
             self._strategy.extended.group.record_fingerprint(fingerprint)
         if self._elements == "whole batches":
-            return element
+            return self.convert(element)
         is_one = len(self._strategy.extended.worker_devices) == 1
         shards = (element,) if is_one and self._elements != "replica batches" else tuple(element)
         if self._padding:

@@ -79,12 +79,15 @@ class Batching:
                 reduce_func=lambda size, window: window.batch(size),
                 window_size_func=lambda size: size,
             )
-        size = local_size(self.size)
+        return self.tagged_batches(samples, local_size(self.size), drops_remainder=self.drops_remainder)
+
+    def tagged_batches(self, samples: tf.data.Dataset, size: int | tf.Tensor, *, drops_remainder: bool = False) -> tf.data.Dataset:
+        """Batches such pairs by one size."""
         if self._kind == "padded_batch":
             shapes, values = (self._given._padded_shapes, [2]), (self._given._padding_values, tf.constant(0, tf.int64))
-            return samples.padded_batch(size, shapes, values, self.drops_remainder)
+            return samples.padded_batch(size, shapes, values, drops_remainder)
         batch = samples.ragged_batch if self._kind == "ragged_batch" else samples.batch
-        return batch(size, self.drops_remainder)
+        return batch(size, drops_remainder)
 
 
 def remap(maps: list[Node], function: Callable[..., object], dataset: tf.data.Dataset) -> tf.data.Dataset:

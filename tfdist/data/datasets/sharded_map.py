@@ -23,7 +23,7 @@ _Built = TypeVar("_Built")
 _Element = tuple[tf.Tensor, tuple[object, ...]]  # the fingerprint of a global batch, and the shard of each local replica
 
 
-def _cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
+def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
     """Builds the replacement of a transformation once, so that the next `fit` continues its shuffles and finds its caches."""
 
     def cached(*arguments: Any) -> _Built:
@@ -45,7 +45,7 @@ class ShardedMap:
     check: str  # `check_input` of the strategy
     coverage: Coverage
 
-    @_cached_on_dataset
+    @cached_on_dataset
     def build(self, origin: int, plan: ShardingPlan) -> tf.data.Dataset:
         """A dataset of "fingerprinted shards", whose running fingerprint starts from `origin`."""
         is_global = plan.scope == "global"
@@ -53,14 +53,14 @@ class ShardedMap:
         initial = tf.constant(origin << NUMBER_BITS, tf.int64)
         return fast_scan(dataset, initial, lambda before, pair: accumulate(before, pair[0], pair[1], self.check), "build", self)
 
-    @_cached_on_dataset
+    @cached_on_dataset
     def _elements(self, plan: ShardingPlan) -> tf.data.Dataset:
         """A dataset of `_Element`."""
         node = plan.node
         if plan.scope == "global":
             return fast_map(node.dataset, lambda batch: self._take(batch, may_be_scalar=True), "take", self)
         if node.kind in BATCHES:
-            return self._map_local_samples(Batching(node), _unmapped(plan.inputs[0]))
+            return self._map_local_samples(Batching(node), unmapped(plan.inputs[0]))
         inputs = [self._elements(each) for each in plan.inputs]
         if node.kind == "zip":
             return fast_map(tf.data.Dataset.zip(tuple(inputs)), lambda elements: _zip(node.dataset, elements))
@@ -81,7 +81,7 @@ class ShardedMap:
             return tf.constant(0, tf.int64)
         return with_evenness(fingerprint_of(batch, self.coverage), divides_evenly(batch, self.world.num_replicas))
 
-    def _map_local_samples(self, batching: Batching, samples: _Unmapped) -> tf.data.Dataset:
+    def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:
         """Selects this rank's samples of each global batch, maps them, and batches them into shards again.
 
         Each sample carries a tag: the size of its global batch, since the last may be short, and that batch's fingerprint.
@@ -122,7 +122,7 @@ def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     return fingerprint, tuple(nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True))
 
 
-class _Unmapped(NamedTuple):
+class Unmapped(NamedTuple):
     """Samples whose maps are deferred."""
 
     dataset: tf.data.Dataset
@@ -130,26 +130,26 @@ class _Unmapped(NamedTuple):
     maps: list[Node]
 
 
-@_cached_on_dataset
-def _unmapped(plan: ShardingPlan) -> _Unmapped:
+@cached_on_dataset
+def unmapped(plan: ShardingPlan) -> Unmapped:
     node = plan.node
     if plan.scope == "global":
-        return _Unmapped(node.dataset, lambda sample: sample, [])
-    inputs = [_unmapped(each) for each in plan.inputs]
+        return Unmapped(node.dataset, lambda sample: sample, [])
+    inputs = [unmapped(each) for each in plan.inputs]
     maps = [each for upstream in inputs for each in upstream.maps]
     if node.kind == "zip":
 
         def apply(sample: tuple[object, ...]) -> object:
             return nest.pack_sequence_as(node.dataset._datasets, [i.apply(s) for i, s in zip(inputs, sample, strict=True)])
 
-        return _Unmapped(tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps)
+        return Unmapped(tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps)
     (upstream,) = inputs
     if node.kind == "map":
-        return _Unmapped(upstream.dataset, lambda sample: call_mapped(node.dataset, upstream.apply(sample)), [*maps, node])
+        return Unmapped(upstream.dataset, lambda sample: call_mapped(node.dataset, upstream.apply(sample)), [*maps, node])
     if node.kind == "cache":
         # The order is cached too: what is shuffled before a cache is shuffled once.
-        return _Unmapped(upstream.dataset.cache(), _memoized(upstream.apply, node.dataset), maps)
-    return _Unmapped(reapply(node, upstream.dataset), upstream.apply, maps)
+        return Unmapped(upstream.dataset.cache(), _memoized(upstream.apply, node.dataset), maps)
+    return Unmapped(reapply(node, upstream.dataset), upstream.apply, maps)
 
 
 def _memoized(function: Callable[[object], object], cache: tf.data.Dataset) -> Callable[[object], object]:

@@ -9,6 +9,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
+from tfdist.data.local_shards import AnyBatchSize
 from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
 from tfdist.step.runner import runner_of
 
@@ -54,6 +55,8 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
         keys, parts = tuple(batch), [batch[key] for key in sorted(batch)]
     elif isinstance(batch, tf.distribute.DistributedValues):
         parts = batch.values
+    elif isinstance(batch, AnyBatchSize):
+        parts = [batch.tensor]
     elif isinstance(batch, tuple | list):
         parts = list(batch)
     else:

@@ -1,0 +1,191 @@
+"""The input of an elastic job: each rank decodes its own samples, and keeps what it needs to decode any others.
+
+```
+an element      the shards, the layout for which they were decoded, and the global batch before decoding, or its index
+ranks change    the batches that are held or prefetched are decoded again; later ones follow the new layout
+```
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+from tensorflow.python.data.util import structure
+
+from tfdist._compat.calls import current_call, forbids_reading_ahead
+from tfdist.cluster.world import World
+from tfdist.comm.process_group import EVEN, group_of, is_ours, ProcessGroup
+from tfdist.comm.tensors import host_variable
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.data.batch_source import BatchSource, Elements
+from tfdist.data.batches import pad_to_longest
+from tfdist.data.datasets.chain import without_read_ahead
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.elastic_map import unmapped_batches
+from tfdist.data.datasets.fast_map import fast_scan
+from tfdist.data.datasets.global_input import GlobalInput, in_order, READ_AHEAD_STEPS
+from tfdist.data.datasets.iteration_count import catch_up, first_unshuffled
+from tfdist.data.datasets.iterator import RankIterator
+from tfdist.data.datasets.rebuild import no_autograph
+from tfdist.data.datasets.rewrites import rewrite_for_ranks
+from tfdist.data.datasets.sharded_map import cached_on_dataset
+from tfdist.data.diagnosis import NUMBER_BITS
+from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, numbered
+from tfdist.data.local_shards import layout_of, PendingBatch
+from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
+from tfdist.data.sharding_plan import ShardingPlan
+
+Reread = Callable[[int, World], object]
+"""As `ShardReader.reread`."""
+_BATCHES_AT_ONCE = 2
+
+
+def for_elastic_steps(dataset: object, strategy: tf.distribute.Strategy, reread: Reread | None) -> object:
+    """The distributed dataset of a Keras method, as one of `PendingBatch` if the job is elastic and there is decoding to shard."""
+    if not isinstance(dataset, RankDataset) or not is_ours(strategy) or not group_of(strategy).global_world.is_elastic:
+        return dataset
+    source, group = dataset._source, group_of(strategy)
+    check_compatible({Feature.ELASTIC: True, Feature.PER_RANK_DATA: source.is_per_rank})
+    if reread is not None:
+        return _ElasticDataset(_PartialReads(source, group, reread, checks=strategy.check_input != "off"), strategy)
+    if not isinstance(source, GlobalInput):
+        return dataset
+    source = source if source.is_whole else dataclasses.replace(source, is_whole=True)  # the user has distributed it
+    return _ElasticDataset(_MappedInput(source, group), strategy) if source.plan.is_sharded else RankDataset(source, strategy)
+
+
+def as_iterated(data: object, world: World) -> object:
+    """What an elastic job iterates in place of a user's data, and so reshuffles."""
+    if not isinstance(data, tf.data.Dataset):
+        return data
+    shards_maps = data.options().experimental_distribute.auto_shard_policy == tf.data.experimental.AutoShardPolicy.AUTO
+    plan = GlobalInput(rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True).plan
+    dataset = unmapped_batches(plan).dataset
+    catch_up(dataset)
+    return dataset
+
+
+class _ElasticInput(BatchSource):
+    elements: Elements = "whole batches"
+
+    def __init__(self, given: BatchSource, group: ProcessGroup) -> None:
+        self._given, self._group, self.whole = given, group, given.whole
+
+    @property
+    def num_batches(self) -> tf.Tensor:
+        return self._given.num_batches
+
+    def skip(self, steps: int) -> BatchSource:
+        raise NotImplementedError  # only Keras 2 resumes in this way
+
+    def batch_like(self, *, may_read: bool) -> object:
+        return self._given.batch_like(may_read=may_read)
+
+    @abc.abstractmethod
+    def shards(self, element: tf.Tensor) -> Sequence[object]:
+        """The shards of an element of `dataset` for the current ranks; records its fingerprint."""
+
+    @abc.abstractmethod
+    def first_shards(self) -> Sequence[object]:
+        """Those of some batch; reading it does not change the order of the data."""
+
+
+class _ElasticDataset(RankDataset):
+    _source: _ElasticInput
+
+    def first_batch(self) -> PendingBatch:
+        return PendingBatch(self._source.first_shards)
+
+    def __iter__(self) -> RankIterator:
+        iterator, shards = super().__iter__(), self._source.shards
+        iterator.convert = lambda element: PendingBatch(functools.partial(shards, element))
+        self._strategy.extended.runner.inputs.dataset = self._source.whole
+        return iterator
+
+
+class _Pipeline:
+    """The elements of a sharding plan, mapped for the layout that a variable has when each is read."""
+
+    def __init__(self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan) -> None:
+        self.batches, self.layout = unmapped_batches(plan), host_variable([0, num_local, 1], tf.int64)
+
+        def tag(before: tf.Tensor, batch: object) -> tuple[tf.Tensor, object]:
+            return accumulate(before, fingerprint_of(batch, coverage) % EVEN, (batch, self.layout.read_value()), check)
+
+        def shard(batch: tf.Tensor, layout: tf.Tensor) -> tf.data.Dataset:
+            return self.batches.shard(batch, [layout[0] + local for local in range(num_local)], layout[1])
+
+        @no_autograph
+        def read(fingerprint: tf.Tensor, tagged: tuple[tf.Tensor, tf.Tensor]) -> tf.data.Dataset:
+            return tf.data.Dataset.zip((tf.data.Dataset.from_tensors((fingerprint, *tagged)), shard(*tagged)))
+
+        tagged = fast_scan(self.batches.dataset, tf.constant(origin << NUMBER_BITS, tf.int64), tag)
+        maps = [each.node.dataset for each in plan.walk() if each.node.kind == "map" and each.scope == "local"]
+        if any(getattr(each, "_num_parallel_calls", None) is not None for each in maps):
+            self.dataset = tagged.interleave(read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True)
+        else:
+            self.dataset = tagged.flat_map(read)
+        self.map_again = tf.function(lambda *tagged: shard(*tagged).get_single_element(), autograph=False, reduce_retracing=True)
+
+
+class _MappedInput(_ElasticInput):
+    """A `tf.data` pipeline."""
+
+    _given: GlobalInput
+
+    def __init__(self, given: GlobalInput, group: ProcessGroup) -> None:
+        super().__init__(given, group)
+        self._pipeline = cached_on_dataset(_Pipeline)(given.world.num_local, given.check, given.coverage, given.origin, given.plan)
+        dataset = in_order(self._pipeline.dataset.with_options(given.whole.options()))
+        self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if given.reads_ahead else dataset
+
+    @property
+    def dataset(self) -> tf.data.Dataset:
+        self._pipeline.layout.assign(layout_of(self._group.global_world))
+        return self._dataset
+
+    def shards(self, element: tf.Tensor) -> Sequence[object]:
+        (fingerprint, batch, layout), shards = element
+        shards = shards if layout.numpy().tolist() == layout_of(self._group.global_world) else self._map_again(batch)
+        self._group.record_fingerprint(fingerprint)
+        padding = self._given.padding_of_shards
+        return pad_to_longest(shards, padding, self._group.all_reduce_max) if padding else shards
+
+    def first_shards(self) -> Sequence[object]:
+        return self._map_again(first_unshuffled(self._pipeline.batches.dataset))
+
+    def _map_again(self, batch: object) -> Sequence[object]:
+        with tf.device("CPU:0"):
+            self._pipeline.layout.assign(layout_of(self._group.global_world))
+            return self._pipeline.map_again(batch, self._pipeline.layout.read_value())
+
+
+class _PartialReads(_ElasticInput):
+    """The elements of a `ShardReader`."""
+
+    def __init__(self, given: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool) -> None:
+        super().__init__(given, group)
+        self._reread, self._checks = reread, checks
+        self._dataset = without_read_ahead(given.whole) if forbids_reading_ahead(current_call()) else given.whole
+
+    @property
+    def dataset(self) -> tf.data.Dataset:
+        return self._dataset
+
+    def shards(self, element: tf.Tensor) -> Sequence[object]:
+        index, *layout = element[PLACE_KEY].numpy().tolist()
+        element = element if layout == layout_of(self._group.global_world) else self._read(index)
+        if self._checks:
+            self._group.record_fingerprint(numbered(element[FINGERPRINT_KEY][0], index + 1))
+        return element[SHARDS_KEY]
+
+    def first_shards(self) -> Sequence[object]:
+        return self._read(0)[SHARDS_KEY]
+
+    def _read(self, index: int) -> dict[str, tf.Tensor]:
+        with tf.device("CPU:0"):
+            return structure.normalize_element(self._reread(index, self._group.global_world), self.dataset.element_spec)

@@ -1,0 +1,70 @@
+"""Splits a pipeline into its global batches before any map, and a function that maps a rank's samples of one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import tensorflow as tf
+from tensorflow.python.data.util import nest
+
+from tfdist.data.batches import count_samples, shard_bounds, slice_batch, take_shard
+from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
+from tfdist.data.datasets.fast_map import fast_map
+from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, reapply, remap
+from tfdist.data.datasets.sharded_map import cached_on_dataset, Unmapped, unmapped
+from tfdist.data.sharding_plan import BATCHES, ShardingPlan
+
+
+class UnmappedBatches(NamedTuple):
+    """Global batches that do not depend on the ranks.
+
+    `shard(batch, replicas, num_replicas)` returns a dataset of one element, the mapped shards of these consecutive replicas.
+    """
+
+    dataset: tf.data.Dataset
+    shard: Callable[[tf.Tensor, Sequence[tf.Tensor], tf.Tensor], tf.data.Dataset]
+
+
+@cached_on_dataset
+def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
+    node = plan.node
+    if plan.scope == "global":
+        return UnmappedBatches(node.dataset, _take)
+    if node.kind in BATCHES:
+        return _of_samples(Batching(node), unmapped(plan.inputs[0]))
+    inputs = [unmapped_batches(each) for each in plan.inputs]
+    if node.kind == "zip":
+
+        def regroup(of_inputs: Sequence[Sequence[object]]) -> object:
+            return tuple(nest.pack_sequence_as(node.dataset._datasets, each) for each in zip(*of_inputs, strict=True))
+
+        def shard(batches: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
+            shards = tuple(each.shard(batch, replicas, count) for each, batch in zip(inputs, batches, strict=True))
+            return fast_map(tf.data.Dataset.zip(shards), regroup)
+
+        return UnmappedBatches(tf.data.Dataset.zip(tuple(each.dataset for each in inputs)), shard)
+    (upstream,) = inputs
+    if node.kind != "map":
+        return upstream._replace(dataset=reapply(node, upstream.dataset))
+    mapped = retraced_for_shards(node.dataset)
+    call = no_autograph(lambda *shards: tuple(call_mapped(mapped, each) for each in shards))
+    return upstream._replace(shard=lambda *arguments: upstream.shard(*arguments).map(call))
+
+
+def _take(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
+    is_scalar = isinstance(batch, tf.Tensor) and batch.shape.rank == 0
+    return tf.data.Dataset.from_tensors(tuple(batch if is_scalar else take_shard(batch, each, count) for each in replicas))
+
+
+def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
+    def shard(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
+        bounds = [shard_bounds(count_samples(batch), each, count) for each in replicas]
+        end = bounds[-1][1]
+        start = tf.minimum(bounds[0][0], end - 1)  # without a sample there would be no element: one is mapped, and dropped
+        own = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
+        mapped = remap(samples.maps, on_element(lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), own), own)
+        local = batching.tagged_batches(mapped, end - start)
+        return fast_map(local, lambda pair: tuple(slice_batch(pair[0], first - start, last - start) for first, last in bounds))
+
+    return UnmappedBatches(batching.global_batches(samples.dataset), shard)

@@ -1,0 +1,70 @@
+"""The shards that a step of an elastic job receives, whose size changes with the ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils
+
+from tfdist.cluster.world import World
+from tfdist.data.batches import with_unknown_batch_size
+
+
+def layout_of(world: World) -> list[int]:
+    """What a rank's shards depend on: its first replica, the number of replicas, and that of ranks."""
+    return [world.first_replica, world.num_replicas, world.size]
+
+
+class PendingBatch:
+    """A global batch; `shards()` returns those of this rank's replicas among the ranks that there are then."""
+
+    def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
+        self.shards = shards
+
+
+class LocalShards(NamedTuple):
+    """Tells a step that its batch is sharded already. One trace serves shards of all sizes, so recovery does not retrace."""
+
+    shards: tuple[object, ...]
+
+    @classmethod
+    def of(cls, shards: Sequence[object]) -> LocalShards:
+        return cls(tf.nest.map_structure(lambda each: AnyBatchSize(each) if isinstance(each, tf.Tensor) else each, tuple(shards)))
+
+    def distributed(self) -> object:
+        """The value that `Strategy.run` takes."""
+        shards = tf.nest.map_structure(lambda each: each.tensor if isinstance(each, AnyBatchSize) else each, self.shards)
+        return distribute_utils.regroup(shards)
+
+
+class AnyBatchSize(tf.__internal__.CompositeTensor):
+    """A tensor whose first dimension a `tf.function` traces as unknown."""
+
+    def __init__(self, tensor: tf.Tensor) -> None:
+        self.tensor = tensor
+
+    @property
+    def _type_spec(self) -> _AnyBatchSizeSpec:
+        return _AnyBatchSizeSpec(with_unknown_batch_size(tf.TensorSpec(self.tensor.shape, self.tensor.dtype)))
+
+
+class _AnyBatchSizeSpec(tf.TypeSpec):
+    value_type = AnyBatchSize
+
+    def __init__(self, spec: tf.TensorSpec) -> None:
+        self._spec = spec
+
+    @property
+    def _component_specs(self) -> tf.TensorSpec:
+        return self._spec
+
+    def _serialize(self) -> tuple[tf.TensorSpec]:
+        return (self._spec,)
+
+    def _to_components(self, value: AnyBatchSize) -> tf.Tensor:
+        return value.tensor
+
+    def _from_components(self, components: tf.Tensor) -> AnyBatchSize:
+        return AnyBatchSize(components)

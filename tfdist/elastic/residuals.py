@@ -1,0 +1,129 @@
+"""The residuals of compression and DGC when ranks leave and join."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import weakref
+from collections.abc import Callable
+from typing import cast
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import first_copy, read_copy, training_variables_of
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.membership import Membership
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.serialization import dumps, loads
+from tfdist.state.placement import PARTIAL, placement_of
+from tfdist.state.store import assign
+from tfdist.step.runner import StepRunner
+
+_log = logging.getLogger(__name__)
+# Each variable's device and its value, or its shape if it is a residual; and loaded values whose variables do not exist yet.
+_Shared = tuple[dict[str, tuple[str, np.ndarray | list[int]]], dict[str, np.ndarray]]
+
+
+class Residuals:
+    """What a rank has computed and not sent yet. It may be lost, but is never applied twice.
+
+    ```
+    a rank that repeats a step             has the residuals from before it
+    a lost rank                            takes its residuals along
+    a joining worker                       starts with none
+    a rank that others hand a step's end   starts with none too: it has sent a part of them in that step
+    ```
+    """
+
+    def __init__(self, runner: StepRunner, members: Membership, control: ControlPlane) -> None:
+        self._group, self._compression, self._mesh, self._control = runner.group, runner.compression_state, members.mesh, control
+        self._model: Callable[[], keras.Model | None] = lambda: None
+        self._ranks: list[int] = []
+        if not members.is_joining:
+            self.reconfigure()
+
+    def track(self, model: keras.Model) -> None:
+        """Notes the model that is trained."""
+        self._model = weakref.ref(model)
+
+    def reconfigure(self) -> bool:
+        """Adapts to the ranks of the process group; returns whether steps must be traced again."""
+        reducer, topology = self._group.elastic_reducer, self._group.global_world.topology
+        # A job that is back on one host keeps compressing, or its residuals would never be sent.
+        compresses = reducer is not None and (reducer.is_connected or topology.num_hosts > 1)
+        ranks, votes = self._control.all_gather_array(np.array([[self._mesh.rank, compresses]], np.int64)).T.tolist()
+        lost, self._ranks = sorted(set(self._ranks) - set(ranks)), ranks
+        if lost and self._control.rank == 0 and (norm := self._norm()):
+            message = "The residuals of rank %s, gradients that were not sent yet, are lost. Those of this rank have the norm %.3g."
+            _log.warning(message, ", ".join(map(str, lost)), norm)
+        if reducer is not None and any(votes):
+            reducer.connect(self._mesh, ranks, topology)
+        return any(votes)
+
+    def snapshot(self) -> Callable[[], None]:
+        """Returns a function that restores the state of compression; that of DGC is among the optimizer's variables."""
+        held = [(state, dict(state.variables), dict(state._saved)) for state in self._states()]
+        values = [(each.value, read_copy(first_copy(each.value))) for _, variables, _ in held for each in variables.values()]
+
+        def restore() -> None:
+            for state, variables, saved in held:
+                for name in state.variables.keys() - variables.keys():  # the next trace creates them again
+                    del state.variables[name]
+                    self._group.has_constants = True
+                state._saved.update(saved)
+            for variable, value in values:
+                assign(variable, value)
+
+        return restore
+
+    def admit(self, model: keras.Model, *, is_joining: bool) -> None:
+        """Starts the workers that have joined; called on all ranks."""
+        self.track(model)
+        self._compression.keep_only(model)
+        self.share(0, receives=is_joining)
+
+    def catch_up(self, root: int) -> None:
+        """Continues after a step that `root` has finished, and this rank has not; the other ranks call `share`."""
+        if norm := self._norm():
+            _log.warning("Rank %d has missed the end of a step, and drops its residuals, of norm %.3g.", self._mesh.rank, norm)
+        self.share(root, receives=True)
+
+    def share(self, root: int, *, receives: bool = False) -> None:
+        """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions; receivers zero their residuals."""
+        for state in self._states():
+            message = self._control.broadcast_bytes(dumps(self._shared(state)) if self._control.rank == root else b"", root)
+            if receives:
+                variables, saved = cast(_Shared, loads(message))
+                state._saved.clear()
+                for name, (device, given) in variables.items():
+                    is_residual = isinstance(given, list)
+                    initializer = functools.partial(tf.zeros if is_residual else tf.constant, given)
+                    state.variable(name, initializer, is_residual=is_residual, device=device)
+                state.restore(saved | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)})
+        for variable in self._of_optimizers() if receives else ():
+            assign(variable, tf.zeros(variable.shape, variable.dtype))
+
+    def _shared(self, state: ReducerState) -> _Shared:
+        variables: dict[str, tuple[str, np.ndarray | list[int]]] = {
+            name: (each.value.device, list(each.value.shape) if each.is_residual else np.asarray(each.value.numpy()))
+            for name, each in state.variables.items()
+        }
+        return variables, {name: value for name, value in state._saved.items() if name not in self._compression.loaded_residuals}
+
+    def _states(self) -> list[ReducerState]:
+        model = self._model()
+        if model is None or self._group.elastic_reducer is None:
+            return []
+        return [self._compression.of_model(model), self._compression.of_rounds]
+
+    def _of_optimizers(self) -> list[tf.Variable]:
+        model = self._model()
+        return [] if model is None else [each for each in training_variables_of(model) if placement_of(each) is PARTIAL]
+
+    def _norm(self) -> float:
+        """An upper bound: it includes DGC's momentum, and what PowerSGD sent last."""
+        kept = [each.value for state in self._states() for each in state.variables.values() if each.is_residual]
+        return math.hypot(*(float(tf.norm(read_copy(first_copy(each)))) for each in [*kept, *self._of_optimizers()]))
