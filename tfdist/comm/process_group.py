@@ -19,6 +19,7 @@ from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.reducers.factory import ReducerFactory
+from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.reducers.subgroup import SubgroupReducer
@@ -82,6 +83,11 @@ class ProcessGroup:
         """Continues with other ranks."""
         self.global_world = world
         self._shards.assign([*world.parts, world.num_replicas])
+
+    @property
+    def elastic_reducer(self) -> ElasticReducer | None:
+        """What compresses in an elastic job."""
+        return self._global_executor.elastic_reducer
 
     def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
         """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks may change."""

@@ -188,6 +188,10 @@ class Recovery(Component):
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
         """Compares the settings of a joining worker with those of the job."""
 
+    def share(self, message: bytes) -> bytes:
+        """Returns a decision that all ranks have, on a joining worker that of the job; all make the same calls."""
+        return message
+
     def is_prepared(self) -> bool:
         """Called once for each dataset: whether the others had prepared it before this rank joined."""
         return False

@@ -22,6 +22,7 @@ from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batches import count_samples, is_nonempty, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
@@ -145,6 +146,8 @@ class StepRunner:
 
     def _shard(self, batch: Batch) -> Batch:
         """Gives each replica its shard, where the input has not: Keras hands over some batches whole."""
+        if batch and isinstance(batch[0], LocalShards):
+            return (batch[0].distributed(), *batch[1:])
         call = current_call()
         is_client = self.group.is_isolated and self.sync.has_client_data
         if not (passes_whole_batch(call) or (batch and (is_client or self.inputs.reads_global_batches(call)))):
