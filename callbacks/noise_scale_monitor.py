@@ -9,6 +9,7 @@ from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import UnsupportedError
+from tfdist.integration.optimizers.accumulation import accumulates_reduced
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.runner import runner_of
@@ -73,7 +74,8 @@ class NoiseScaleMonitor(ControlCallback):
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if batch == 0 and self._meter is not None:
-            self._meter.batches.assign(float(batches_of_update(self.model.optimizer)[1]))
+            is_each_reduced = accumulates_reduced(self.model.optimizer, self.model.distribute_strategy)
+            self._meter.batches.assign(1.0 if is_each_reduced else float(batches_of_update(self.model.optimizer)[1]))
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None and self._meter is not None:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tfdist.plans.assignment import assign_to_ranks
+from tfdist.plans.assignment import assign_holders, assign_to_ranks
 
 
 @pytest.mark.parametrize(
@@ -31,3 +31,15 @@ def test_the_highest_load_is_within_grahams_bound(costs, ranks):
     best = min(busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs)))
     new = busiest(costs, ranks, assign_to_ranks(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9
+
+
+def test_each_item_has_two_holders_and_little_moves_when_ranks_change():
+    sizes, hosts = [1] * 24, dict(enumerate("aabbcc"))
+    before = assign_holders(sizes, [hosts] * 24, hosts)
+    assert all(hosts[first] != hosts[second] for first, second in before)
+    for others in (dict(enumerate("aabbc")), dict(enumerate("aabbccd"))):
+        after = assign_holders(sizes, before, others)
+        assert all(others[first] != others[second] for first, second in after)
+        assert max(sum(rank in ranks for ranks in after) for rank in others) <= 48 / len(others) + 2
+        assert sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True)) <= 12
+    assert assign_holders([3], [[1]], {0: "a"}) == [[0]]

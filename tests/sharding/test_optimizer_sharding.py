@@ -18,9 +18,11 @@ from tests.step.test_training_methods import EMA_FREQUENCY
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, unwrap
-from tfdist.callbacks import OptimizerRestart, RollbackOnDivergence
+from tfdist.callbacks import CheckpointAndResume, OptimizerRestart, RollbackOnDivergence
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
-from tfdist.optimizers import DGC, GlobalClip, KFAC, LARS
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation, KFAC, LARS
+from tfdist.plans import shards
 
 OPTIMIZERS = {
     "SGD": lambda: keras.optimizers.SGD(0.05, momentum=0.9, nesterov=True),
@@ -210,8 +212,6 @@ def test_half_precision():
 
 
 def test_invalid_options_are_refused():
-    with refused(IncompatibleFeaturesError, sharding=True, compression="fp16"):
-        HierarchicalStrategy(shard_optimizer=True, compression="fp16")
     with refused(InvalidArgumentError, shard_optimizer="racks"):
         HierarchicalStrategy(shard_optimizer="racks")
 
@@ -236,7 +236,7 @@ def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
 
 
 ELEMENTWISE = {
-    "Adam": lambda: keras.optimizers.AdamW(0.01, weight_decay=0.1, use_ema=keras.__version__ >= "3"),
+    "Adam": lambda: keras.optimizers.AdamW(0.01, weight_decay=0.1, use_ema=True),
     "LARS": lambda: LARS(0.1),  # which needs whole matrices
 }
 
@@ -281,3 +281,44 @@ def test_sharding_within_hosts():
         place_ranks(monkeypatch, per_host=2)
         strategy = HierarchicalStrategy(shard_optimizer="hosts")
     assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / 2
+
+
+ACCUMULATING = {
+    "scaled": lambda: LossScaleOptimizer(GradientAccumulation(keras.optimizers.AdamW(0.01, epsilon=1e-3), 3), 64.0, 4),
+    "averaged": lambda: GradientAccumulation(
+        keras.optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=EMA_FREQUENCY), 2
+    ),
+}
+if keras.__version__ >= "3":
+    ACCUMULATING["by Keras"] = lambda: keras.optimizers.Nadam(
+        0.01, epsilon=1e-3, global_clipnorm=0.1, gradient_accumulation_steps=3
+    )
+
+
+def train_accumulating(optimizer, callbacks=(), epochs=2, **compiled):
+    """With sparse gradients, a last batch of one sample, and epochs that end between two updates."""
+    keras.utils.set_random_seed(1)
+    generator, layers = np.random.default_rng(0), keras.layers
+    x, y = generator.integers(0, 11, (49, 3)), generator.normal(size=(49, 2))
+    hidden = [layers.Embedding(11, 4), layers.Flatten(), layers.Dense(12, "tanh")]
+    model = keras.Sequential([keras.Input((3,), dtype="int64"), *hidden, layers.Dense(2)])
+    model.compile(ACCUMULATING[optimizer](), "mse", **compiled)
+    model.fit(x, y, batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return model
+
+
+def assert_trained_as_in_one_process(model, optimizer, epochs=2):
+    expected = once(("accumulating", optimizer, epochs), lambda: train_accumulating(optimizer, epochs=epochs).get_weights())
+    for mine, theirs in zip(model.get_weights(), expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+def test_gradient_accumulation():
+    shards.MIN_TABLE_BYTES, strategy = 0, HierarchicalStrategy(shard_optimizer=True)
+    for optimizer in ACCUMULATING:
+        with strategy.scope():
+            if optimizer == "scaled":
+                train_accumulating(optimizer, [CheckpointAndResume(optimizer)], epochs=1, jit_compile=keras.__version__ >= "3")
+            model = train_accumulating(optimizer, [CheckpointAndResume(optimizer)])
+        assert_trained_as_in_one_process(model, optimizer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import os
@@ -95,11 +96,21 @@ class ElasticRecovery(Recovery):
         if trains and not self._has_stepped:
             self._has_stepped = True
             self._departures.limit_stalls()
+            self._runner.updater.release(model.optimizer)
         pending = self._runner.sync.pending_steps if trains else None
         if pending is None:
+            if trains:
+                self._runner.updater.before_step()
+                step = functools.partial(self._train_step, step)
             return self._retrier.run(Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
         if not pending:  # workers can join only while all ranks have the same weights
-            self._retrier.run(Transaction(lambda: None, self._state, lambda: training_variables_of(model), allows_join=True))
+            self._retrier.admit()
+        return step()
+
+    def _train_step(self, step: Callable[[], object]) -> object:
+        """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are of another step then."""
+        self._end_if_too_few()
+        self._runner.updater.rebalance()
         return step()
 
     def wrap_steps(self, model: keras.Model) -> None:
@@ -243,13 +254,14 @@ class ElasticRecovery(Recovery):
         self._state.redistribute_metrics()
         self._departures.record()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
-        self._end_if_too_few()
+        if self._retrier.is_aligned or Feature.SHARDING not in self._runner.features:
+            self._end_if_too_few()
 
     def _end_if_too_few(self) -> None:
         self._departures.end_if_too_few(lambda: self._callback is not None and self._callback.save())
 
     def remove_preempted(self) -> bool:
-        return self._departures.remove_preempted()
+        return self._departures.remove_preempted(lambda leaves: self._runner.updater.rebalance(is_leaving=leaves))
 
     def leave(self) -> None:
         self.members.mesh.leave_group()
@@ -269,12 +281,13 @@ class ElasticRecovery(Recovery):
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
-        variables = callback.variables()
-        if self._awaits_state:
-            self._state.receive(variables, control, 0)
-            callback.load_job_state(state)
-        else:
-            self._state.send(variables, self._state.values_of(variables), control, 0)
+        with self._runner.sync.sharing_state():
+            variables = callback.variables()
+            if self._awaits_state:
+                self._state.receive(variables, control, 0)
+                callback.load_job_state(state)
+            else:
+                self._state.send(variables, self._state.values_of(variables), control, 0)
 
     def _refuse_workers(self, reason: str) -> None:
         """Ends the joining workers; the other ranks notice that in a barrier, and continue as after any loss."""

@@ -77,11 +77,12 @@ class Retrier:
     Attributes:
         num_committed: How many operations this rank has finished.
         reconfigure_s: The total time spent on reconfigurations.
+        is_aligned: Whether all ranks were in the same operation at the last one.
     """
 
     def __init__(self, control: ControlPlane, members: Membership, job: Job) -> None:
         self._control, self._members, self._job = control, members, job
-        self.num_committed, self.reconfigure_s = 0, 0.0
+        self.num_committed, self.reconfigure_s, self.is_aligned = 0, 0.0, True
         self._is_running = self._lacks_state = False
         self._ranks = set(range(control.size))
         self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(None, control, root)
@@ -106,6 +107,15 @@ class Retrier:
             self._reconfigure(Operation(lambda: None), self._members.enter())
         finally:
             self._is_running = False
+
+    def admit(self) -> None:
+        """Lets waiting workers join, between two operations."""
+        if self._job.is_active() and self._job.has_join_requests():
+            self._is_running = True
+            try:
+                self._reconfigure(Operation(lambda: None), admits=True)
+            finally:
+                self._is_running = False
 
     def _run(self, operation: Operation[_Result]) -> _Result:
         is_done, result, retries = False, None, 0
@@ -134,8 +144,9 @@ class Retrier:
                 operation.undo()
                 reports, admits = self._members.reconfigure(None if self._lacks_state else self.num_committed, admits=admits), False
             try:
-                self._job.reconfigure()
                 counts = [count for _, count in reports if count is not None]
+                self.is_aligned = min(counts) == max(counts)
+                self._job.reconfigure()
                 if len(counts) < len(reports):
                     (count,) = self._control.broadcast_array(np.array([self.num_committed])).tolist()
                     self._job.transfer_state()

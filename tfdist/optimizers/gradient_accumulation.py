@@ -5,13 +5,14 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.applying import apply_local
+from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, scales_loss
 from tfdist._compat.variables import read_number
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
-from tfdist.integration.optimizers.accumulation import accumulate
+from tfdist.integration.optimizers.accumulation import accumulate, accumulates_reduced
+from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.integration.optimizers.wrapper import Wrapper
 
 
@@ -26,8 +27,9 @@ class GradientAccumulation(Wrapper):
     ```
 
     Batches left over at the end of an epoch count towards the next one; a partial batch counts as one. NaN or infinity stays for at
-    most its n batches, and inside a `LossScaleOptimizer` it is not added at all. A checkpoint between two updates holds the
-    gradients accumulated on the first device of the rank that writes it.
+    most its n batches, and inside a `LossScaleOptimizer` it is not added at all. A model that is saved between two updates
+    holds the gradients accumulated on the first device of the rank that writes it. An elastic job all-reduces every batch, so that
+    no gradient is lost with a rank.
 
     Args:
         optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not batches.
@@ -70,11 +72,14 @@ class GradientAccumulation(Wrapper):
         self.add_slots(variables, "accumulated")
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
+        reduces = accumulates_reduced(self, tf.distribute.get_strategy())
+        apply = apply_reduced if reduces else apply_local
         accumulate(
-            gradients,
+            all_reduce_gradients(gradients, variables) if reduces else gradients,
             [self.slot("accumulated", variable) for variable in variables],
             self._next_batch,
-            lambda means: apply_local(self.inner_optimizer, means, variables),
+            lambda means: apply(self.inner_optimizer, means, variables),
+            are_reduced=reduces,
         )
 
     def _next_batch(self) -> tuple[tf.Tensor, tf.Tensor]:

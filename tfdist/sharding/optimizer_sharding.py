@@ -19,8 +19,8 @@ from tfdist.cluster.topology import Topology
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.optimizers.reduction import exchange_to_owners
 from tfdist.plans.assignment import assign_to_ranks
+from tfdist.sharding.hooks import hook_updates
 from tfdist.sharding.on_demand import OnDemandState
 from tfdist.state.initial_values import fingerprint
 from tfdist.state.placement import placement_of
@@ -28,10 +28,6 @@ from tfdist.state.store import replicated
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.components import Pairs, Reduce
 from tfdist.step.partition import PartitionedUpdater, SPLIT_BY_ROWS
-from tfdist.step.runner import runner_of
-
-_UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_distributed_apply")
-"""The cross-replica update method in Keras 3, in Keras 2, and in its legacy optimizers."""
 
 
 class OptimizerSharding(PartitionedUpdater):
@@ -140,9 +136,7 @@ class OptimizerSharding(PartitionedUpdater):
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         if trains:
             optimizer = getattr(call.model, "optimizer", None)  # a model with its own `fit` may never be compiled
-            for inner in leaves(optimizer) if optimizer is not None else ():
-                if _UPDATES[0 if KERAS_3 else 1] not in vars(inner) and _UPDATES[2] not in vars(inner):
-                    _hook(inner)
+            hook_updates(optimizer)
             if call.method == "fit" and optimizer is not None:
                 self._broadcast_loaded_state(call.model)
             self.release(optimizer)
@@ -166,31 +160,6 @@ class OptimizerSharding(PartitionedUpdater):
 
 def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
     return [variable for variable in variables if not placement_of(variable).is_sharded]
-
-
-def _hook(inner: keras.optimizers.Optimizer) -> None:
-    """Makes it update only this rank's shard within Keras's methods; a custom training loop keeps all state on every rank."""
-    name = next(name for name in _UPDATES if hasattr(inner, name))
-    update = getattr(inner, name)
-
-    def update_shard(distribution: tf.distribute.Strategy, grads_and_vars: Pairs, *args: object, **kwargs: object) -> object:
-        pairs = list(grads_and_vars)
-        if current_call() is None:
-            return update(distribution, pairs, *args, **kwargs)
-        return runner_of(distribution).update(inner, pairs, lambda owned: update(distribution, owned, *args, **kwargs))
-
-    object.__setattr__(inner, name, update_shard)
-    if KERAS_3:
-        object.__setattr__(inner, "_all_reduce_sum_gradients", _reduce_to_owners)
-
-
-def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
-    """Replaces the optimizer's all-reduce; called in each replica."""
-    pairs = [(gradient, variable) for gradient, variable in grads_and_vars if gradient is not None]
-    context = tf.distribute.get_replica_context()
-    if context is None:
-        return pairs
-    return list(zip(context.merge_call(exchange_to_owners, args=(pairs,)), [variable for _, variable in pairs], strict=True))
 
 
 def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:

@@ -19,7 +19,7 @@ from tfdist.errors import RankMismatchError
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.compression_state import RESIDUAL_PREFIX
-from tfdist.state.placement import placement_of, REPLICATED
+from tfdist.state.placement import ACCUMULATED, Owned, placement_of, REPLICATED
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.training_state import load_variables, save_variables, VARIABLE_KEY
 
@@ -53,10 +53,13 @@ class StateStore:
     snapshot, restore               retry, rollback this rank's values, without a copy
     send, receive                   join, catch up  replicated variables, from one rank to the others
     ```
+
+    Attributes:
+        num_restores: How many snapshots were restored.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
-        self._group = group
+        self._group, self.num_restores = group, 0
         self._variables: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
         self._providers: dict[str, Stateful] = {}
 
@@ -102,8 +105,13 @@ class StateStore:
         held = [copy for variable in variables for copy in placement_of(variable).buffers(variable)]
         return [(copy, read_copy(copy)) for copy in held if _is_initialized(copy)]
 
+    def snapshot_shards(self) -> Snapshot:
+        """The values of the variables that only some ranks hold."""
+        return self.snapshot([variable for variable in self._variables.values() if isinstance(placement_of(variable), Owned)])
+
     def restore(self, snapshot: Snapshot) -> None:
         """Writes those values back; a shard may have had another shape."""
+        self.num_restores += 1
         for copy, value in snapshot:
             tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
 
@@ -128,6 +136,9 @@ class StateStore:
             )
         for variable in replicated(variables):
             assign(variable, control.broadcast_array(np.zeros(variable.shape, variable.dtype.as_numpy_dtype), root))
+        for variable in variables:
+            if placement_of(variable) is ACCUMULATED:  # the received weights may include them
+                assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def redistribute_metrics(self) -> None:
         """Divides each metric's total among the replicas again: a lost rank has taken its part along."""

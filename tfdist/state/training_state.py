@@ -11,16 +11,26 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
-from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.optimizers.slots import variable_keys
+from tfdist._compat.optimizers.slots import accumulators_of, variable_keys
 from tfdist._compat.variables import copies, name_and_shape, optimizer_variables, optimizers_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError, UnsupportedError
 from tfdist.state.checkpoint_file import is_extension_dtype, Shard
 from tfdist.state.checkpoint_reader import Checkpoint
-from tfdist.state.placement import ACCUMULATED, PARTIAL, PER_RANK, Placement, placement_of, REPLICATED, saved_by, set_placement
+from tfdist.state.placement import (
+    ACCUMULATED,
+    Owned,
+    PARTIAL,
+    PER_RANK,
+    Placement,
+    placement_of,
+    REPLICATED,
+    saved_by,
+    set_placement,
+)
 
 VARIABLE_KEY = re.compile(r"(v|own|each|pending|last)\d+")
 
@@ -35,6 +45,7 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
     several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
     state = {f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int)) for n, each in several if hasattr(each, "build")}
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
+    pending_ids = {id(slot) for each in optimizers_of(model) if batches_of_update(each)[0] for slot in accumulators_of(each)}
     is_accumulating = batches_of_update(model.optimizer)[0] > 0
     for index, variable in enumerate(training_variables(model)):
         placement, is_checked = placement_of(variable), variable.dtype.is_floating and id(variable) not in constant
@@ -44,6 +55,8 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
             state[f"pending{index}"] = Shard(pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group))
         elif placement is ACCUMULATED:
             state[f"pending{index}"] = Shard.whole(np.zeros(0))
+        elif placement is REPLICATED and id(variable) in pending_ids and group.global_world.is_elastic:  # the sum over replicas
+            state[f"pending{index}"] = Shard.whole(placement.read_local(variable)[None])
     return state
 
 
@@ -55,7 +68,15 @@ def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
         return Shard.whole(placement.save(variable, group) if is_aggregated else placement.read_local(variable))
     if placement in (PARTIAL, PER_RANK):
         return Shard.row(placement.read_local(variable), group.rank, group.size)
-    return Shard(placement.read_local(variable), tuple(variable.shape), placement.local_range(variable))
+    shape, span = tuple(variable.shape), placement.local_range(variable)
+    if placement.key == PER_RANK.key:  # sharded within hosts that take local steps: stacked by host
+        start = _host_index(group) * math.prod(shape) if span else 0
+        shape, span = (group.world.topology.num_hosts, *shape), range(start + span.start, start + span.stop)
+    return Shard(placement.read_local(variable), shape, span)
+
+
+def _host_index(group: ProcessGroup) -> int:
+    return next(index for index, ranks in enumerate(group.world.topology.groups) if group.rank in ranks)
 
 
 def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
@@ -70,17 +91,30 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
 
 def load_variables(model: keras.Model, checkpoint: Checkpoint, group: ProcessGroup, *, keeps_local_state: bool) -> None:
     """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable at a time."""
+    reducing = [each for each in optimizers_of(model) if reduces_every_batch(each, group, has_local_steps=keeps_local_state)]
+    reduced = {id(slot) for each in reducing for slot in accumulators_of(each)}
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
             continue
-        if f"pending{index}" in checkpoint.shapes and (placement_of(variable) is REPLICATED or placement_of(variable).is_sharded):
+        name, placement = f"pending{index}", placement_of(variable)
+        if name in checkpoint.shapes and id(variable) not in reduced and (placement is REPLICATED or placement.is_sharded):
             set_placement([variable], ACCUMULATED)  # the first step does so too late: all ranks would have rank 0's by then
         load_variable(variable, checkpoint, group, *saved_by(checkpoint.shapes, index), keeps_local_state=keeps_local_state)
-        if checkpoint.shapes.get(f"pending{index}", ())[:1] == (group.world.num_replicas,):
-            pending = checkpoint.read(f"pending{index}", _replica_span(variable, group))
+        saved_replicas, replicas = checkpoint.shapes.get(name, (0,))[0], group.world.num_replicas
+        if saved_replicas == replicas and id(variable) not in reduced:
+            pending = checkpoint.read(name, _replica_span(variable, group))
             if placement_of(variable) is ACCUMULATED:
                 for copy, values in zip(copies(variable), pending.reshape(len(copies(variable)), *variable.shape), strict=True):
                     copy.assign(values)
+        elif saved_replicas and not keeps_local_state:  # only their sum counts
+            total = checkpoint.sum_rows(name, range(saved_replicas), range(variable.shape.num_elements()))
+            share = total / (1 if id(variable) in reduced else replicas)
+            placement_of(variable).write_local(variable, share.astype(variable.dtype.as_numpy_dtype))
+
+
+def reduces_every_batch(optimizer: keras.optimizers.Optimizer, group: ProcessGroup, *, has_local_steps: bool) -> bool:
+    """Whether gradients are all-reduced before they are accumulated, so that none is lost with a rank."""
+    return group.global_world.is_elastic and not has_local_steps and not sparsifies(optimizer)
 
 
 def load_variable(
@@ -103,8 +137,10 @@ def load_variable(
         values = convert(checkpoint.read(name, span))
     else:
         rows = range(checkpoint.shapes[name][0])
-        is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == group.size)
-        values = checkpoint.sum_rows(name, rows if is_mean else rows[group.rank :: group.size], span, convert)
+        is_by_host = saved_as is PER_RANK and isinstance(placement, Owned)
+        own, count = (_host_index(group), group.world.topology.num_hosts) if is_by_host else (group.rank, group.size)
+        is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
+        values = checkpoint.sum_rows(name, rows if is_mean else rows[own::count], span, convert)
         values = values / len(rows) if is_mean else values
     values = values.astype(variable.dtype.as_numpy_dtype, copy=False)
     if placement is REPLICATED:  # whose shape may be dynamic

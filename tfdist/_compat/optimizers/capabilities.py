@@ -16,6 +16,11 @@ def wants_local(optimizer: keras.optimizers.Optimizer) -> bool:
     return bool(getattr(optimizer, "wants_local", False) or getattr(optimizer, "gradient_accumulation_steps", None))
 
 
+def sparsifies(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Whether an optimizer, or one inside it, exchanges gradients in its own way, as `DGC` does."""
+    return any(getattr(each, "wants_local", False) and not hasattr(each, "accumulates") for each in nested(optimizer))
+
+
 def check_optimizer(optimizer: keras.optimizers.Optimizer, wrapper: str, reasons: Mapping[str, bool] | None = None) -> None:
     """Refuses an argument that is not an optimizer, or that `wrapper` cannot wrap, with the first reason that holds."""
     if not hasattr(optimizer, "apply_gradients"):

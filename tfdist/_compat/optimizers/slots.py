@@ -15,8 +15,6 @@ from tfdist.errors import UnsupportedError
 
 # They divide their moments by 1 - beta^t, which is right only if t started with the moments.
 _BIAS_CORRECTED = ("Adam", "AdamW", "Adamax", "Nadam", "Lamb", "LAMB", "NovoGrad", "RectifiedAdam", "Yogi", "LazyAdam", "Muon")
-# Weight averages and accumulated gradients: Keras changes these for all variables, whatever is updated.
-_UNSHARDED = ("_model_variables_moving_average", "_accumulated_gradients")
 
 
 def index_of(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> int:
@@ -60,8 +58,16 @@ def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=others[0])
 
 
+def accumulators_of(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
+    """The variables in which an optimizer, or one inside it, accumulates gradients."""
+    ours = [slot for each in nested(optimizer) if hasattr(each, "accumulates") for slot in each.slots("accumulated")]
+    return ours + [unwrap(slot) for each in nested(optimizer) for slot in getattr(each, "_accumulated_gradients", None) or []]
+
+
 def _unsharded_ids(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    return {id(unwrap(variable)) for name in _UNSHARDED for variable in getattr(optimizer, name, None) or []}
+    """Weight averages and accumulated gradients change for all variables, whichever a rank updates."""
+    averages = getattr(optimizer, "_model_variables_moving_average", None) or []
+    return {id(unwrap(variable)) for variable in (*averages, *accumulators_of(optimizer))}
 
 
 def _moments(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:

@@ -7,9 +7,20 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import is_given_reduced
+from tfdist.comm.process_group import is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.state.placement import ACCUMULATED, set_placement
+from tfdist.state.training_state import reduces_every_batch
 from tfdist.step.runner import runner_of
+
+
+def accumulates_reduced(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> bool:
+    """Whether each batch's gradients must be all-reduced before this optimizer accumulates them, as in an elastic job."""
+    if not is_ours(strategy):
+        return False
+    runner = runner_of(strategy)
+    return reduces_every_batch(optimizer, runner.group, has_local_steps=runner.sync.has_local_steps)
 
 
 def accumulate(
@@ -17,12 +28,16 @@ def accumulate(
     accumulators: list[tf.Variable],
     next_batch: Callable[[], tuple[tf.Tensor, tf.Tensor]],
     step: Callable[[list[Gradient]], None],
+    *,
+    are_reduced: bool = False,
 ) -> None:
     """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets them; called in each replica.
 
-    `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches.
+    `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches. If the gradients
+    `are_reduced`, the accumulators stay replicated.
     """
-    set_placement(accumulators, ACCUMULATED)
+    if not are_reduced:
+        set_placement(accumulators, ACCUMULATED)
 
     def add(values: list[Gradient]) -> None:
         for total, value in zip(accumulators, values, strict=True):
@@ -36,7 +51,8 @@ def accumulate(
 
     # A tf.cond around a collective must be outside of the replicas: each would wait for the others in its own branch.
     def choose(distribution: tf.distribute.Strategy, values: list[Gradient]) -> None:
-        values = runner_of(distribution).context.for_accumulation(values)  # some layers give NaN on an empty shard
+        if not are_reduced:
+            values = runner_of(distribution).context.for_accumulation(values)  # some layers give NaN on an empty shard
         is_last, batches = next_batch()
         each = distribution.extended.call_for_each_replica
 
@@ -72,6 +88,7 @@ def accumulate_in_keras(
         accumulators,
         lambda: ((optimizer._iterations + 1) % steps == 0, steps),
         lambda means: before(optimizer, means, variables, step),
+        are_reduced=is_given_reduced(optimizer) and accumulates_reduced(optimizer, tf.distribute.get_strategy()),
     )
     if optimizer.use_ema:
         optimizer._update_model_variables_moving_average(optimizer._trainable_variables)

@@ -14,7 +14,7 @@ from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
-from tfdist.integration.optimizers.accumulation import accumulate_in_keras
+from tfdist.integration.optimizers.accumulation import accumulate_in_keras, accumulates_reduced
 from tfdist.integration.variables import are_weights
 from tfdist.step.components import Pairs
 from tfdist.step.runner import runner_of
@@ -71,7 +71,11 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
             original(self, grads, trainable_variables)
             return
         _check_overwriting(self)
-        if self.gradient_accumulation_steps:
+        if self.gradient_accumulation_steps and accumulates_reduced(self, tf.distribute.get_strategy()):
+            reduced = grads if is_given_reduced(self) else all_reduce_gradients(grads, trainable_variables)
+            with given_reduced(self):
+                accumulate_in_keras(self, reduced, trainable_variables, _clip_reduced)
+        elif self.gradient_accumulation_steps:
             accumulate_in_keras(self, grads, trainable_variables, _clip_reduced)
         else:
             _clip_reduced(self, grads, trainable_variables, lambda reduced: original(self, reduced, trainable_variables))

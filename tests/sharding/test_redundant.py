@@ -1,0 +1,110 @@
+"""Elastic jobs with gradient accumulation and a sharded optimizer, each shard of which is on two ranks."""
+
+import os
+import pathlib
+import signal
+import time
+
+import keras
+import numpy as np
+import pytest
+
+from tests.comm.reducers.test_reducers import place_ranks
+from tests.elastic.test_fit import Death
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
+from tfdist import HierarchicalStrategy
+from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variables import first_copy
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.cluster.launch import JOINING
+from tfdist.errors import StateLostError
+
+
+class Holders(keras.callbacks.Callback):
+    """Checks after each epoch that two ranks hold each slot, and that each rank holds some."""
+
+    def on_epoch_end(self, epoch, logs=None):
+        held = np.array([first_copy(slot).numpy().size > 0 for slot, _ in slots_of(self.model.optimizer)], int)
+        table = self.model.distribute_strategy.extended.group.all_gather_stacked(held)
+        assert (table.sum(0) == min(2, len(table))).all(), table
+        assert table.any(1).all(), table
+
+
+def fall_behind(recovery, at_step):
+    """Fails a step on this rank after the others have committed it, as if its last message had not arrived."""
+    train_step, steps = recovery._train_step, []
+
+    def fail_once(step):
+        steps.append(train_step(step))
+        if len(steps) == at_step:
+            time.sleep(0.5)
+            recovery.members.mesh.mark_broken()
+            raise ConnectionError
+        return steps[-1]
+
+    recovery._train_step = fail_once
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0, 2)))
+def test_ranks_fall_behind_and_are_lost_between_two_updates():
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    recovery = strategy.extended.runner.recovery
+    if strategy.rank:
+        fall_behind(recovery, at_step=3)
+    with strategy.scope():
+        model = train_accumulating("scaled", [Death({0: 7, 2: 8}.get(strategy.rank, 99), "callback"), Holders()], epochs=3)
+    assert (strategy.size, recovery.num_retraces) == (1, 0)
+    assert_trained_as_in_one_process(model, "scaled", epochs=3)
+
+
+@on_ranks(Layout(4, 1, "tensorflow", lost=(0, 1)))
+def test_a_host_is_lost_and_files_hold_the_whole_state():
+    place_ranks(pytest.MonkeyPatch(), per_host=2)
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    callbacks = [CheckpointAndResume("saved"), Holders(), keras.callbacks.ModelCheckpoint("model.keras")]
+    with strategy.scope():
+        model = train_accumulating("by Keras", [*callbacks, Death(7 if strategy.rank < 2 else 99, "callback")])
+    for mine, saved in zip(model.optimizer.variables, keras.saving.load_model("model.keras").optimizer.variables, strict=True):
+        np.testing.assert_array_equal(mine.numpy(), saved.numpy())
+    with strategy.scope():
+        model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
+    assert_trained_as_in_one_process(model, "by Keras", epochs=3)
+
+
+@on_ranks(Layout(2, 2, "tensorflow", lost=(0, 1), most=3))
+def test_a_worker_joins_and_takes_over_from_preempted_ranks():
+    strategy, is_joining, ready = HierarchicalStrategy(shard_optimizer=True), JOINING in os.environ, pathlib.Path("ready")
+    if is_joining:
+        recovery = strategy.extended.runner.recovery
+        recovery.join = lambda join=recovery.join: ready.touch() or join()
+
+    def disturb(epoch, logs):
+        while epoch == 1 and not ready.exists():
+            time.sleep(0.1)
+        time.sleep(0.5 * (strategy.size == 2))
+        if epoch == 4 and not is_joining:
+            assert strategy.size == 3
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    try:
+        with strategy.scope():
+            model = train_accumulating("averaged", [Holders(), keras.callbacks.LambdaCallback(disturb)], epochs=6)
+    except SystemExit:
+        os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
+    assert strategy.size == 1
+    assert_trained_as_in_one_process(model, "averaged", epochs=6)
+
+
+@on_ranks(Layout(3, 2, "tensorflow", lost=(0, 1)))
+def test_losing_both_holders_is_an_error_and_a_job_that_is_not_elastic_resumes():
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    checkpoints = CheckpointAndResume("saved")
+    wait = keras.callbacks.LambdaCallback(lambda epoch, logs: checkpoints.wait())
+    with strategy.scope(), refused(StateLostError, lost_shards=..., variable=...):
+        train_accumulating("by Keras", [checkpoints, wait, Death(7 if strategy.rank < 2 else 99, "callback")])
+    with HierarchicalStrategy(communicator="local", elastic=False).scope():
+        model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
+    assert (model.history.epoch, model.distribute_strategy.num_replicas_in_sync) == ([1, 2], 2)
+    assert_trained_as_in_one_process(model, "by Keras", epochs=3)

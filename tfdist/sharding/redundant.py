@@ -1,0 +1,252 @@
+"""Optimizer sharding for elastic jobs: two ranks hold and update each shard."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import TypeAlias, TypeVar
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, current_call, is_running
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.nested import leaves
+from tfdist._compat.optimizers.slots import check_slots, slots_of
+from tfdist._compat.variables import copies, fill, first_copy, variable_path
+from tfdist.cluster.world import World
+from tfdist.comm.tensors import Gradient, host_variable, size_bytes
+from tfdist.compatibility import Feature, Features
+from tfdist.errors import StateLostError
+from tfdist.plans.assignment import assign_holders
+from tfdist.sharding.hooks import hook_updates
+from tfdist.state.chunks import chunk_indices, read_chunk, view_of
+from tfdist.state.placement import Owned, placement_of, REPLICATED, set_placement
+from tfdist.step.components import Pairs, Updater
+from tfdist.step.runner import StepRunner
+from tfdist.xla.scopes import outside_xla
+
+_Result = TypeVar("_Result")
+_Shard: TypeAlias = list[tf.Variable]
+"""The slots that one optimizer has for one weight."""
+
+
+class _Redundant(Owned):
+    """Held by the ranks on which it is not empty, so that a snapshot also restores who holds it."""
+
+    def __init__(self, slot: tf.Variable) -> None:
+        self._copy = first_copy(slot)
+
+    @property
+    def is_whole(self) -> bool:  # type: ignore[override]
+        return _is_filled(self._copy)
+
+
+class RedundantSharding(Updater):
+    """Shards the optimizer state so that it survives the loss of any rank, or of any host if there are several.
+
+    ```
+    a step          gradients are all-reduced
+                    both holders of a weight's state update it      under a `tf.cond` on a variable, outside of XLA
+                    the new weights are all-reduced                 one holder gives them, all other ranks give zeros
+    ranks change    shards are copied to their new holders          the graph stays: nothing is traced or compiled for it
+    ```
+
+    Every operation here changes shards before its last collective. So once any rank has committed it, all have their new shards.
+    """
+
+    has_local_state = False
+
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner, self._group = runner, runner.group
+        self._shards: list[_Shard] = []
+        self._balanced_for: tuple[World | None, int] = None, 0
+        self._gathered: keras.optimizers.Optimizer | None = None
+        runner.state.register("shards", self)
+
+    @property
+    def features(self) -> Features:
+        return {Feature.SHARDING: True}
+
+    def on_call_begin(self, call: Call, *, trains: bool) -> None:
+        if trains:
+            hook_updates(getattr(call.model, "optimizer", None), reduces_to_owners=False)
+
+    def on_train_on_batch(self, call: Call) -> None:
+        super().on_train_on_batch(call)
+        self.before_step()
+        self.rebalance()
+
+    def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
+        with tf.init_scope():
+            check_slots(optimizer)
+            if (call := current_call()) is not None and call.method == "fit":  # this step may have built it
+                self.release(call.model.optimizer)
+        shards = _by_weight(optimizer)
+        sharded = [(gradient, weight) for gradient, weight in pairs if id(weight) in shards]
+        with outside_xla():  # it would compile an update when a rank first takes it over
+            replica = self._group.local_shards()[0][0]
+            terms = [[_update_if_held(pair, shards[id(pair[1])], apply, replica)] for pair in sharded]
+        weights = [weight for _, weight in sharded]
+        for weight, new in zip(weights, self._group.mirror(self._runner.all_reduce(terms), weights) if terms else (), strict=True):
+            for copy, value in zip(copies(weight), self._runner.context.copies(new), strict=True):
+                with tf.device(copy.device):
+                    copy.assign(value)
+        return apply([(gradient, weight) for gradient, weight in pairs if id(weight) not in shards])
+
+    def release(self, optimizer: keras.optimizers.Optimizer) -> None:
+        if not is_running():  # a custom training loop keeps all state on every rank
+            return
+        self._shards, hosts = _shards_of(optimizer), dict(enumerate(self._group.global_world.topology.hosts))
+        new = [shard for shard in self._shards if placement_of(shard[0]) is REPLICATED]
+        for shard, holders in zip(new, assign_holders(_sizes(new), [hosts] * len(new), hosts), strict=True):
+            self._assign(shard, [0] if self._runner.recovery.is_joining else holders)  # a joining worker is never rank 0
+            for slot in shard:
+                set_placement([slot], _Redundant(slot))
+
+    def before_step(self) -> None:
+        if self._gathered is not None:  # an operation of its own, or the step's snapshot would hold the whole state
+            self.rebalance(is_leaving=False)
+
+    def rebalance(self, *, is_leaving: bool | None = None) -> None:
+        world, num_restores = self._balanced_for
+        is_balanced = world is self._group.global_world and num_restores == self._runner.state.num_restores
+        if not self._shards or self._runner.recovery.is_joining:
+            return
+        if is_leaving is not None:  # between two steps
+            self._runner.commit(lambda: self._rebalance(is_leaving), list)
+        elif not is_balanced:
+            self._rebalance(is_leaving=False)
+        self._gathered = None
+
+    def _rebalance(self, is_leaving: bool) -> None:
+        holders, world = self._holders(self._shards), self._group.global_world
+        leaving = self._group.all_gather_stacked(np.array(int(is_leaving)), "assign optimizer state to ranks")
+        hosts = {rank: host for rank, host in enumerate(world.topology.hosts) if leaving.all() or not leaving[rank]}
+        self._copy(self._shards, holders, assign_holders(_sizes(self._shards), holders, hosts), self._assign)
+        self._balanced_for = world, self._runner.state.num_restores
+
+    @contextlib.contextmanager
+    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
+        # It stays whole until the next step, so that a rank can repeat alone the save of one that is lost meanwhile.
+        if self._gathered is not optimizer and self._gather(optimizer):
+            self._gathered = optimizer
+        yield
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        if completed:
+            for shard in self._gather(model.optimizer):
+                set_placement(shard, REPLICATED)
+                _role(shard).assign([1, 0])
+            if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
+                self._shards, self._gathered = [], None
+
+    def state_dict(self, model: keras.Model) -> Mapping[str, np.ndarray]:
+        """Adds nothing to a checkpoint, but refuses one that would lack a shard."""
+        self._holders(_shards_of(model.optimizer))
+        return {}
+
+    def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
+        """Does nothing: both holders have loaded each shard."""
+
+    def _gather(self, optimizer: keras.optimizers.Optimizer | None) -> list[_Shard]:
+        """Gives every rank all shards that were released, and returns them."""
+        shards = [shard for shard in _shards_of(optimizer) if placement_of(shard[0]) is not REPLICATED]
+        if self._runner.recovery.is_joining:  # it has skipped a `fit` that the job had finished
+            for copy in (copy for shard in shards for slot in shard for copy in copies(slot)):
+                fill(copy, tf.zeros(copy.shape, copy.dtype))
+        elif shards:
+            self._runner.commit(lambda: self._copy(shards, self._holders(shards), [range(self._group.size)] * len(shards)), list)
+        return shards
+
+    def _holders(self, shards: Sequence[_Shard]) -> list[list[int]]:
+        """The ranks that have each shard; all ranks must call it."""
+        held = np.array([all(_is_filled(first_copy(slot)) for slot in shard) for shard in shards] + [1], np.int8)  # never empty
+        table = self._group.all_gather_stacked(held, "find the sharded optimizer state; within `fit`, all ranks must save")
+        holders = [np.flatnonzero(column).tolist() for column in table.T[:-1]]
+        if lost := [variable_path(shard[0]) for shard, ranks in zip(shards, holders, strict=True) if not ranks]:
+            raise StateLostError(
+                "Both ranks that held a shard of the optimizer state are lost. Restart the job from a checkpoint of "
+                "CheckpointAndResume; without `shard_optimizer`, every rank holds the whole state.",
+                lost_shards=len(lost),
+                variable=lost[0],
+            )
+        return holders
+
+    def _copy(
+        self,
+        shards: Sequence[_Shard],
+        holders: Sequence[Sequence[int]],
+        targets: Sequence[Sequence[int]],
+        then: Callable[[_Shard, Sequence[int]], None] = lambda shard, ranks: None,
+    ) -> None:
+        """Sends each shard to those of its targets that lack it."""
+        for shard, sources, ranks in zip(shards, holders, targets, strict=True):
+            receivers = set(ranks) - set(sources)
+            for slot in shard if receivers else ():
+                self._send(slot, sources[0], receivers)
+            then(shard, ranks)
+        self._group.barrier(lambda: "finish copying optimizer state")
+
+    def _send(self, slot: tf.Variable, source: int, receivers: Collection[int]) -> None:
+        rank, local, values = self._group.rank, view_of(first_copy(slot)), np.empty(slot.shape, slot.dtype.as_numpy_dtype)
+        for index in chunk_indices(values.shape, values.itemsize):
+            chunk = self._group.broadcast_array(read_chunk(local, index) if rank == source else np.asarray(values[index]), source)
+            if rank in receivers:
+                values[index] = chunk
+        for copy in copies(slot) if rank in receivers else ():
+            fill(copy, values)
+
+    def _assign(self, shard: _Shard, holders: Sequence[int]) -> None:
+        world = self._group.global_world
+        _role(shard).assign([int(world.rank in holders), sum(world.topology.devices[: holders[0]])])
+        if world.rank not in holders:
+            _free(shard)
+
+
+def _update_if_held(
+    pair: tuple[Gradient, tf.Variable], shard: _Shard, apply: Callable[[Pairs], object], replica: tf.Tensor
+) -> tf.Tensor:
+    """Returns this rank's term of the new weight."""
+    with tf.device("CPU:0"):
+        holds, sender = tf.unstack(_role(shard).read_value())
+        is_holder, is_sender = holds > 0, sender == replica
+    # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must not pass for a holder's.
+    tf.cond(is_holder, lambda: apply([pair]), lambda: _free(shard))
+    copy = first_copy(pair[1])
+    with tf.device(copy.device):
+        return tf.where(is_sender, copy.read_value(), tf.zeros([], copy.dtype))
+
+
+def _role(shard: _Shard) -> tf.Variable:
+    """Whether this rank holds a shard, and the first replica of the rank that sends its weight; outside of `fit` all hold it."""
+    if "tfdist_role" not in vars(shard[0]):
+        shard[0].tfdist_role = host_variable([1, 0], tf.int64)
+    return shard[0].tfdist_role
+
+
+def _free(shard: _Shard) -> None:
+    for copy in (copy for slot in shard for copy in copies(slot)):
+        with tf.device(copy.device):
+            empty = tf.raw_ops.PlaceholderWithDefault(input=tf.zeros([0, *copy.shape[1:]], copy.dtype), shape=None)
+            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=empty)
+
+
+def _is_filled(copy: tf.Variable) -> bool:
+    return bool(copy.shape == tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64).numpy().tolist())
+
+
+def _by_weight(inner: keras.optimizers.Optimizer) -> dict[int, _Shard]:
+    shards: dict[int, _Shard] = {}
+    for slot, weight in slots_of(inner):
+        shards.setdefault(id(weight), []).append(slot)
+    return shards
+
+
+def _shards_of(optimizer: keras.optimizers.Optimizer | None) -> list[_Shard]:
+    """The state of wrappers, such as K-FAC's factors, stays replicated."""
+    return [shard for inner in leaves(optimizer) for shard in _by_weight(inner).values()]
+
+
+def _sizes(shards: Sequence[_Shard]) -> list[int]:
+    return [sum(map(size_bytes, shard)) for shard in shards]
