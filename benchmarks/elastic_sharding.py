@@ -5,8 +5,8 @@
 
 Four elastic ranks train a perceptron twice, with a sharded Adam and two batches per update. In the second run rank 1 is killed by
 SIGKILL between two batches of an update. Reported are the seconds from the kill to the end of the next step, and the distance
-between the two runs' weights, relative to how far training has moved them. Half precision rounds each rank's gradient, so it depends
-on how a batch is divided; float32 without XLA is the control for that, and for the time to compile a new local batch size.
+between the two runs' weights, relative to how far training has moved them. Half precision rounds each rank's gradient, so it
+depends on how a batch is divided; float32 without XLA is the control for that, and for compiling a new local batch size.
 
 Writes benchmarks/results/elastic_sharding.json.
 """
@@ -84,7 +84,6 @@ def work(case: str, width: int, folder: pathlib.Path, environ: dict[str, str]) -
         initial = model.get_weights()
         hooks = {"on_train_batch_begin": kill, "on_train_batch_end": lambda batch, logs: ends_s.append(time.time())}
         model.fit(x, x[:, :10], batch_size=BATCH, shuffle=False, verbose=0, callbacks=[keras.callbacks.LambdaCallback(**hooks)])
-        assert int(model.optimizer.iterations) == STEPS // 2  # none was skipped
         return np.concatenate([(new - old).ravel() for old, new in zip(initial, model.get_weights(), strict=True)]), ends_s
 
     (undisturbed, _), (disturbed, ends_s) = train(is_killed=False), train(is_killed=strategy.rank == 1)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import math
 from typing import Any, TYPE_CHECKING
 
 import tensorflow as tf
@@ -9,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import finalize_layers, training_variables_of
+from tfdist.data.datasets.elastic_input import as_iterated
 from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states
@@ -66,10 +69,16 @@ class JoinCallback(keras.callbacks.Callback):
     def _resume(self, position: TrainingPosition, validated: int) -> None:
         """Resumes at a position, with the data reshuffled as often as the job's."""
         self._call.epochs.resume_at(self.model, position)
-        replay_iterations(self._call.arguments.get("validation_data"), validated)
+        replay_iterations(self._validation_data, validated)
+
+    @functools.cached_property
+    def _validation_data(self) -> object:
+        return as_iterated(
+            self._call.arguments.get("validation_data"), runner_of(self.model.distribute_strategy).group.global_world
+        )
 
     def _times_validated(self) -> int:
-        return iteration_count(self._call.arguments.get("validation_data"))
+        return iteration_count(self._validation_data)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch, self._stage = epoch, "epoch begins"
@@ -91,7 +100,7 @@ class JoinCallback(keras.callbacks.Callback):
             self._received, self._values = {}, []
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._stage = "epoch is over" if batch + 1 == self.params.get("steps") else "between steps"
+        self._stage = "epoch is over" if batch + 1 >= (self.params.get("steps") or math.inf) else "between steps"
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._stage = "epoch is over"

@@ -35,6 +35,7 @@ from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.departures import Departures
 from tfdist.elastic.replay import ReplayableStep, Transaction
+from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Retrier
 from tfdist.errors import RankMismatchError, UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
@@ -90,19 +91,23 @@ class ElasticRecovery(Recovery):
         self._departures = Departures(
             self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, can_evict=can_evict
         )
+        self._residuals, self._num_shared = Residuals(runner, self.members, self._control), 0
 
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
-        if trains and not self._has_stepped:
+        variables = functools.partial(training_variables_of, model)
+        if not trains:
+            return self._retrier.run(Transaction(step, self._state, variables, allows_join=False))
+        self._residuals.track(model)
+        if not self._has_stepped:
             self._has_stepped = True
             self._departures.limit_stalls()
             self._runner.updater.release(model.optimizer)
-        pending = self._runner.sync.pending_steps if trains else None
+        pending = self._runner.sync.pending_steps
         if pending is None:
-            if trains:
-                self._runner.updater.before_step()
-                step = functools.partial(self._train_step, step)
-            return self._retrier.run(Transaction(step, self._state, lambda: training_variables_of(model), allows_join=trains))
+            self._runner.updater.before_step()
+            step = functools.partial(self._train_step, step)
+            return self._retrier.run(Transaction(step, self._state, variables, allows_join=True, residuals=self._residuals))
         if not pending:  # workers can join only while all ranks have the same weights
             self._retrier.admit()
         return step()
@@ -133,7 +138,7 @@ class ElasticRecovery(Recovery):
         self.members.exit_if_evicted()
 
     def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
-        self._retrier.run(Transaction(operation, self._state, variables, allows_join=False))
+        self._retrier.run(Transaction(operation, self._state, variables, allows_join=False, residuals=self._residuals))
 
     @property
     def is_joining(self) -> bool:
@@ -150,6 +155,13 @@ class ElasticRecovery(Recovery):
         except ConnectionError as error:
             _log.error("%s", error)
             raise SystemExit(NOBODY_LEFT) from error
+
+    def share(self, message: bytes) -> bytes:
+        self._num_shared += 1
+        name = f"decision {self._num_shared}"
+        message = self._ask(name) if self.is_joining else message
+        self._published[name] = message.hex()
+        return message
 
     def share_start(self) -> None:
         """Publishes the initial seeds, or on a joining worker adopts them."""
@@ -244,7 +256,7 @@ class ElasticRecovery(Recovery):
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
-        self.num_retraces += self._group.has_constants
+        self.num_retraces += self._residuals.reconfigure() or self._group.has_constants
         self._group.has_constants = False
         if self._planner is not None:
             # Joining workers have not measured the network.
@@ -281,6 +293,7 @@ class ElasticRecovery(Recovery):
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
+        self._residuals.admit(callback.model, is_joining=self._awaits_state)
         with self._runner.sync.sharing_state():
             variables = callback.variables()
             if self._awaits_state:
