@@ -83,7 +83,7 @@ CONFLICTS = (
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
-    _conflict("ELASTIC SHARDING COMPRESSION", "the residuals belong to shards, which move when ranks change"),
+    _conflict("ELASTIC SHARDING SYNC", "the two holders of a shard must apply the same gradients"),
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
     _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
