@@ -87,9 +87,9 @@ class ElasticRecovery(Recovery):
         if self.is_joining and self._planner is not None:
             self._reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
         patch_out_of_place_updates()
-        can_evict = communicator.backend.name != "mpi"
+        is_mpi = communicator.backend.name == "mpi"
         self._departures = Departures(
-            self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, can_evict=can_evict
+            self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, is_mpi=is_mpi
         )
         self._residuals, self._num_shared = Residuals(runner, self.members, self._control), 0
 
