@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 from tfdist.comm.reducers.base import are_known, BucketReducer, is_worth_compressing, Steps, when_due
+from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -29,7 +29,7 @@ class Executor(Sequencer):
     """Runs collectives on lists of tensors, bucket by bucket.
 
     `fusion_bytes` limits a bucket; see `plan_gradients`. `compressed_reducer` is for gradients, and is `exact_reducer` without
-    compression; `small_reducer` is for a few kilobytes.
+    compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
 
     Attributes:
         local: Sums over the devices of this rank.
@@ -37,10 +37,11 @@ class Executor(Sequencer):
         overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs more than overlap gains.
         factory: Creates the reducers that depend on the topology; only a strategy's executor has one.
+        elastic_reducer: Compresses in an elastic job, which connects it.
     """
 
     factory: ReducerFactory
-    _owner_reducer: OwnerReducer  # only if the optimizer is sharded
+    elastic_reducer: ElasticReducer | None = None
 
     def __init__(
         self,
@@ -49,6 +50,7 @@ class Executor(Sequencer):
         fusion_bytes: int,
         exact_reducer: BucketReducer,
         compressed_reducer: BucketReducer,
+        owner_reducer: OwnerReducer | None = None,
         small_reducer: BucketReducer | None = None,
     ) -> None:
         super().__init__(backend, coordinator)
@@ -56,21 +58,9 @@ class Executor(Sequencer):
         self.overlaps = self.fills_buckets = False
         self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
-
-    def reconfigure(self, topology: Topology, shard_groups: Sequence[Sequence[int]] | None = None) -> None:
-        """Creates the reducers of compression and sharding for the current ranks, all of which must call it and trace again."""
-        self.factory.topology = topology
-        self._compressed_reducer = self.factory.compressed(self._exact_reducer)
-        if shard_groups:
-            self._owner_reducer = self.factory.to_owners(shard_groups)
-
-    @property
-    def compresses(self) -> bool:
-        return self._compressed_reducer is not self._exact_reducer
-
-    @property
-    def is_low_rank(self) -> bool:
-        return self._compressed_reducer.is_low_rank
+        self.compresses, self.is_low_rank = compressed_reducer is not exact_reducer, compressed_reducer.is_low_rank
+        if owner_reducer is not None:
+            self._owner_reducer = owner_reducer
 
     @functools.cached_property
     def background(self) -> BackgroundReducer:

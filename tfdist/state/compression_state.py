@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
+from typing import cast
 
 import numpy as np
 import tensorflow as tf
@@ -11,11 +12,13 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.reducers.reducer_state import is_local, ReducerState
+from tfdist.comm.serialization import dumps, loads
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.placement import PARTIAL, REPLICATED
 
 RESIDUAL_PREFIX = f"kept {PARTIAL.key} "
+_LOCAL_ROWS, _LOCAL_LENGTHS = f"{RESIDUAL_PREFIX}local", "local reducer state bytes"
 
 
 class CompressionState:
@@ -50,16 +53,27 @@ class CompressionState:
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""
-        state = {}
+        state, local = {}, {}
         for name, (variable, is_residual) in self.of_model(model).variables.items():
-            if is_residual:
+            if is_local(name):
+                local[name] = variable.numpy()
+            elif is_residual:
                 state[RESIDUAL_PREFIX + name] = Shard.row(PARTIAL.read_local(variable), self._group.rank, self._group.size)
             else:
                 state[f"kept {REPLICATED.key} {name}"] = Shard.whole(REPLICATED.read_local(variable))
+        if self._group.compresses:  # names and shapes differ by rank, so each rank's row is one serialized dictionary
+            data = dumps(local) if local else b""
+            lengths = self._group.all_gather_stacked(np.array([len(data)]), "save residuals").ravel()
+            if lengths.any():
+                row = np.frombuffer(data.ljust(lengths.max()), np.uint8)
+                state |= {_LOCAL_ROWS: Shard.row(row, self._group.rank, self._group.size), _LOCAL_LENGTHS: Shard.whole(lengths)}
         return state
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Loads them; the store has summed this rank's share of the residuals."""
-        values = {key.split(" ", 2)[2]: saved for key, saved in state.items() if key.startswith("kept ")}
+        values = {key.split(" ", 2)[2]: saved for key, saved in state.items() if key.startswith("kept ") and key != _LOCAL_ROWS}
+        lengths = state.get(_LOCAL_LENGTHS, np.empty(0))
+        if len(lengths) == self._group.size and lengths[self._group.rank]:  # on other ranks they start at zero
+            values |= cast(dict[str, np.ndarray], loads(state[_LOCAL_ROWS][: lengths[self._group.rank]].tobytes()))
         self.loaded_residuals |= {key.removeprefix(RESIDUAL_PREFIX) for key in state if key.startswith(RESIDUAL_PREFIX)}
         self.of_model(model).restore(values)

@@ -13,6 +13,7 @@ from tfdist.comm.executor import Executor
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
+from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
 from tfdist.comm.reducers.selection import create_reducer, create_subgroups
@@ -61,6 +62,12 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
     elif collectives is not None:
         exact, small = AfterLocalSum(exact, local), AfterLocalSum(small, local)
 
+    factory = ReducerFactory(backend, topology, options.compression, local.first if is_on_devices else "")
+    is_elastic = backend.is_elastic and options.compression != "none"  # also on one host, since others may join
+    elastic = ElasticReducer(options.compression, exact, factory.device) if is_elastic else None
+    compressed = elastic or factory.compressed(exact)
+    compressed = compressed if compressed is exact or collectives is None else AfterLocalSum(compressed, local)
+    to_owners = factory.to_owners(options.shard_groups) if options.shard_groups else None
     if options.compression != "none" and topology.num_hosts == 1 and control.rank == 0:
         message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."
         notice(_log, message, options.compression)
@@ -69,10 +76,8 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
     # Not in an elastic job: a worker that joins from another host would plan other buckets.
     fills = backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus and not backend.is_elastic
     fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
-    executor = Executor(backend, coordinator, fusion_bytes, exact, exact, small)
-    device = local.first if is_on_devices else ""
-    executor.factory = ReducerFactory(backend, topology, options.compression, device, None if collectives is None else local)
-    executor.reconfigure(topology, options.shard_groups)
+    executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
+    executor.factory, executor.elastic_reducer = factory, elastic
     executor.local, executor.host_reducer = local, by_host
     executor.overlaps, executor.fills_buckets = topology.num_hosts > 1 or is_on_devices, fills
     return executor

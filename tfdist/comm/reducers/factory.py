@@ -5,10 +5,8 @@ import itertools
 
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.compressed import CompressedCollectives, CompressedReduceScatter
-from tfdist.comm.reducers.device import AfterLocalSum
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
 from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.selection import by_host, create_subgroup, create_subgroups, Groups
@@ -17,20 +15,18 @@ from tfdist.comm.reducers.to_owner import OwnerReducer
 from tfdist.compression import COMPRESSORS, PowerSGD
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(frozen=True)
 class ReducerFactory:
     """All ranks must call its methods together, since they connect subgroups.
 
     Attributes:
         device: Where buckets and residuals stay; empty for the host.
-        local: Adds a rank's copies before compression, if collectives connect its devices.
     """
 
     backend: Backend
     topology: Topology
     compression: str | PowerSGD
     device: str = ""
-    local: LocalDevices | None = None
 
     @property
     def _compresses(self) -> bool:
@@ -41,11 +37,8 @@ class ReducerFactory:
         if not self._compresses:
             return exact
         if isinstance(self.compression, PowerSGD):
-            reducer: BucketReducer = LowRankReducer(self.compression, exact, self.device)
-        else:
-            inside, across = create_subgroups(self.backend, self.topology)
-            reducer = HierarchicalReducer(inside, across, COMPRESSORS[self.compression](), self.device)
-        return reducer if self.local is None else AfterLocalSum(reducer, self.local)
+            return LowRankReducer(self.compression, exact, self.device)
+        return HierarchicalReducer(*create_subgroups(self.backend, self.topology), COMPRESSORS[self.compression](), self.device)
 
     def to_owners(self, groups: Groups) -> OwnerReducer:
         """The reducer for sharding within groups, which are all ranks, or those of each host."""

@@ -26,12 +26,13 @@ class ShardCollectives:
         self._inside = self._group.split_on_devices(groups) or self._group.split(groups)
         self._across = (self._group.split_on_devices(across) or self._group.split(across)) if len(groups) > 1 else None
         self.size, self.place = self._inside.size, self._inside.rank
-        self._compressed = self._group.reducers.reduce_scatter(groups) if self._group.compresses else None
+        self._compressed = self._group.reducers.reduce_scatter(groups)
         self.states: list[ReducerState | None] = []  # of the gradients of the step that is traced; None for an exact sum
 
     def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
         """Creates a gradient's residuals, which the traced step may rescale; returns its number for `reduce_scatter`."""
-        if self._compressed is None or not is_worth_compressing([gradient]):
+        wide = gradient if gradient.dtype.size >= 4 else tf.TensorSpec(gradient.shape, tf.float32)
+        if self._compressed is None or not is_worth_compressing([wide]):
             state = None
         elif state is not None:
             layout = Layout.of(tuple(gradient.shape), self.size)
