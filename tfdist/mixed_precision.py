@@ -12,6 +12,7 @@ from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import scales_loss, wants_local
 from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist.arguments import check_known, check_number
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
@@ -54,7 +55,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
     All replicas of all ranks skip a step together. Keras 3 checks only the first replica's gradients, so an infinity on another
     replica reaches the weights. If the inner optimizer does not all-reduce every batch (`DGC`, accumulation), the replicas
-    all-reduce a flag that says whether their gradients are finite, and a skipped step leaves no trace in its state.
+    all-reduce a flag that says whether their gradients are finite, and a skipped step leaves no trace in its state. With
+    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it again.
 
     Args:
         inner_optimizer: Any Keras optimizer.
@@ -114,6 +116,11 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
     def scaled_step(self, gradients: list[Gradient], variables: list[tf.Variable], *, summed: bool) -> None:
         local = wants_local(self.inner_optimizer) and not summed
+        strategy = tf.distribute.get_strategy()
+        # In a local step, the sync policy may delay the gradients or add to them.
+        is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
+        gradients = [self.unscale(gradient) for gradient in gradients] if is_isolated else gradients
+        staleness = runner_of(strategy).sync.staleness if is_isolated else 0
         values = gradients if local or summed else all_reduce_gradients(gradients, variables)
         context = tf.distribute.get_replica_context()
         flag = context.all_reduce("SUM", 1.0 - _finite(gradients)) if local else tf.zeros([])
@@ -121,9 +128,12 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         def decide(distribution: tf.distribute.Strategy, values: list[Gradient], flag: tf.Tensor) -> None:
             first = [distribution.experimental_local_results(value)[0] for value in values]
             total = distribution.experimental_local_results(flag)[0]
+            total = runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
-            tf.cond(good, lambda: self._apply_step(distribution, values, variables, local), self._skip)
+            tf.cond(
+                good, lambda: self._apply_step(distribution, values, variables, local, is_isolated), lambda: self._skip(staleness)
+            )
             if KERAS_3:  # Keras 2 unscales gradients before the all-reduce
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
@@ -145,12 +155,17 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._skipped: Callable[[], tf.Variable] = lambda: skipped
 
     def _apply_step(
-        self, distribution: tf.distribute.Strategy, values: list[Gradient], variables: list[tf.Variable], local: bool
+        self,
+        distribution: tf.distribute.Strategy,
+        values: list[Gradient],
+        variables: list[tf.Variable],
+        local: bool,
+        unscaled: bool,
     ) -> tf.Tensor:
         apply = apply_local if local else apply_reduced
 
         def step(values: list[Gradient]) -> None:
-            apply(self.inner_optimizer, [self.unscale(value) for value in values], variables)
+            apply(self.inner_optimizer, values if unscaled else [self.unscale(value) for value in values], variables)
 
         distribution.extended.call_for_each_replica(step, args=(values,))
         scale, count = self.scale_variable, self.good_steps
@@ -162,11 +177,14 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._skipped().assign(tf.zeros([], tf.int64))
         return tf.zeros([])
 
-    def _skip(self) -> tf.Tensor:
-        skipped = self._skipped().read_value() + 1
+    def _skip(self, staleness: int) -> tf.Tensor:
+        # The count is negative while gradients of an earlier scale arrive, which say nothing about the current one.
+        scale, count = self.scale_variable.read_value(), self.good_steps.read_value()
+        is_current = count >= 0
+        skipped = self._skipped().read_value() + tf.cast(is_current, tf.int64)
         self._skipped().assign(skipped)
-        self.scale_variable.assign(tf.maximum(0.5 * self.scale_variable.read_value(), self._min_scale))
-        self.good_steps.assign(tf.zeros_like(self.good_steps.read_value()))
+        self.scale_variable.assign(tf.where(is_current, tf.maximum(0.5 * scale, self._min_scale), scale))
+        self.good_steps.assign(tf.where(is_current, tf.constant(-staleness, count.dtype), count + 1))
         with outside_xla():
             tf.debugging.assert_less(
                 skipped,

@@ -8,7 +8,7 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.sync.test_local_sgd import check_run_in_parts, LAYOUTS, some_rows, train
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
+from tfdist.errors import InvalidArgumentError
 from tfdist.sync import BoundedStaleness
 
 
@@ -46,16 +46,6 @@ def test_gradients_come_some_steps_later():
         np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
 
 
-def check_resuming_matches_an_uninterrupted_run():
-    check_run_in_parts(BoundedStaleness(2, "delay"), lambda: keras.optimizers.SGD(0.1))
-
-
-def check_a_loss_scale_is_refused():
-    strategy = tfdist.HierarchicalStrategy(sync=BoundedStaleness(2))
-    with refused(IncompatibleFeaturesError, stale_gradients="BoundedStaleness", loss_scaling=...):
-        train(strategy, lambda: tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.1)))
-
-
 def test_the_compensation_is_that_of_the_paper():
     """By hand: m = 4, so 2 / 2 * 4 * (1.5 - 1) = 2 is added; then m = 0.95 * 4 + 0.05 * 1."""
     sync = BoundedStaleness(1, "delay")
@@ -73,6 +63,5 @@ def test_bad_arguments():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_resuming_and_loss_scaling():
-    check_resuming_matches_an_uninterrupted_run()
-    check_a_loss_scale_is_refused()
+def test_resuming_matches_an_uninterrupted_run():
+    check_run_in_parts(BoundedStaleness(2, "delay"), lambda: keras.optimizers.SGD(0.1))

@@ -11,7 +11,7 @@ from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows, train
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.errors import CheckpointError, InvalidArgumentError, UnsupportedError, UnsupportedStepError
+from tfdist.errors import CheckpointError, UnsupportedError, UnsupportedStepError
 from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD
 
 
@@ -108,13 +108,6 @@ def test_models_that_would_diverge_across_ranks_are_refused():
         model(x[:1])
         model.compile("sgd")
     with refused(UnsupportedStepError, fingerprints=...):
-        model.fit(x, y, batch_size=8, verbose=0)
-
-    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4))
-    with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
-        model.compile("sgd", "mse", steps_per_execution=3)
-    with refused(InvalidArgumentError, steps_per_execution=3, every_steps=4):
         model.fit(x, y, batch_size=8, verbose=0)
 
     clients = [tf.data.Dataset.from_tensor_slices((x[place::4], y[place::4])).batch(4) for place in range(4)]

@@ -6,6 +6,7 @@ import signal
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist
 from tests.elastic.test_fit import Slow, some_rows
@@ -17,12 +18,12 @@ if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 
-def train(strategy, epochs, callbacks=()):
+def train(strategy, epochs, callbacks=(), **settings):
     keras.utils.set_random_seed(0)
     x, y = some_rows(96)
     with strategy.scope():
         model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
-        model.compile(keras.optimizers.SGD(0.05), "mse")
+        model.compile(keras.optimizers.SGD(0.05, **settings), "mse")
     model.fit(x, y, batch_size=12, shuffle=False, epochs=epochs, verbose=0, callbacks=list(callbacks))
     return model
 
@@ -66,3 +67,45 @@ def test_workers_join_between_rounds():
     model = train(strategy, 16, [Slow()])
     assert strategy.size == 3
     assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(v.numpy() for v in strategy.extended.runner.sync.variables())])
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
+def test_a_rank_that_is_lost_before_the_start_step_costs_nothing():
+    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4, start_step=4), elastic=True)
+
+    def die(batch, logs):
+        if batch == 3 and strategy.size == 3 and strategy.rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    model = train(strategy, 1, [keras.callbacks.LambdaCallback(on_train_batch_begin=die)])
+    x, y = some_rows(96)
+
+    def descend(kernel, batches):
+        for rows in batches:
+            kernel = kernel - 0.05 * 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / len(rows)
+        return kernel
+
+    batches = np.arange(96).reshape(8, 12)
+    start = descend(np.zeros((8, 1)), batches[:4])
+    expected = (descend(start, batches[4:, :6]) + descend(start, batches[4:, 6:])) / 2
+    np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
+
+
+def check_joining(start_step):
+    """With rounds of one step, the number of ranks does not matter."""
+    sync = LocalSGD(1, start_step, outer_optimizer=keras.optimizers.SGD(1.0))
+    strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
+    model = train(strategy, 16, [Slow()], use_ema=True)
+    assert strategy.size == 3
+    expected = train(tf.distribute.get_strategy(), 16, use_ema=True)
+    np.testing.assert_allclose(model.get_weights()[0], expected.get_weights()[0], atol=1e-5)
+
+
+@on_ranks(Layout(2, 1, "tensorflow", most=3))
+def test_a_worker_joins_before_the_start_step():
+    check_joining(start_step=120)
+
+
+@on_ranks(Layout(2, 1, "tensorflow", most=3))
+def test_a_worker_joins_after_the_start_step():
+    check_joining(start_step=2)

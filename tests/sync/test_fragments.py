@@ -6,9 +6,9 @@ import numpy as np
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import between_hosts, check_run_in_parts, some_rows
+from tests.sync.test_local_sgd import check_run_in_parts, some_rows
 from tests.training import assert_equal_on_all_ranks
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
+from tfdist.errors import InvalidArgumentError
 from tfdist.sync import DiLoCo, LocalSGD
 
 
@@ -57,21 +57,11 @@ def test_fragments_are_those_of_the_rule():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-def check_resuming_with_a_fragment_in_flight():
-    check_run_in_parts(DiLoCo(every_steps=4, fragments=2))
-
-
-def check_fragments_are_not_compressed():
-    with between_hosts(), refused(IncompatibleFeaturesError, background_sync="fragments=2", compression="fp16"):
-        tfdist.HierarchicalStrategy(sync=LocalSGD(4, fragments=2), compression="fp16")
-
-
 def test_there_are_no_more_fragments_than_steps():
     with refused(InvalidArgumentError, fragments=5):
         LocalSGD(4, fragments=5)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_resuming_and_compression():
-    check_resuming_with_a_fragment_in_flight()
-    check_fragments_are_not_compressed()
+def test_resuming_with_a_fragment_in_flight():
+    check_run_in_parts(DiLoCo(every_steps=4, fragments=2))

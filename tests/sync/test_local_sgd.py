@@ -16,7 +16,6 @@ from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.comm import executor
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
@@ -115,7 +114,7 @@ def between_hosts(ranks_a_host=1):
     rank = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["HOROVOD_RANK"])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "gethostname", lambda: f"host{rank // ranks_a_host}")
-        patch.setattr(executor, "_WORTH_COMPRESSING_BYTES", 0)
+        patch.setattr("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0)
         yield
 
 
@@ -152,8 +151,6 @@ def test_what_needs_all_ranks_in_every_step_is_refused():
         train(strategy, lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
     with refused(IncompatibleFeaturesError, dgc="DGC"):
         train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(1)), lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
-    with refused(IncompatibleFeaturesError, local_weights="LocalSGD", ema="Adam"):
-        train(strategy, lambda: keras.optimizers.Adam(0.1, use_ema=True))
 
 
 def test_bad_arguments():
@@ -171,6 +168,10 @@ def test_bad_arguments():
         LocalSGD(1, outer_optimizer=used)
     with refused(InvalidArgumentError, sync="local"):
         tfdist.HierarchicalStrategy(sync="local")
-    with refused(IncompatibleFeaturesError, sync="DiLoCo", pipeline=...):
-        tfdist.HierarchicalStrategy(sync=DiLoCo(), pipelined=True)
+    with refused(IncompatibleFeaturesError, sync="DiLoCo", pipeline_over_ranks=2):
+        tfdist.HierarchicalStrategy(sync=DiLoCo(), pipelined=2)
+    with refused(IncompatibleFeaturesError, rank_sync="DiLoCo", sharding="hosts"):
+        tfdist.HierarchicalStrategy(sync=DiLoCo(), shard_optimizer="hosts")
+    with refused(IncompatibleFeaturesError, sync="DiLoCo", global_sharding=True):
+        tfdist.HierarchicalStrategy(sync=DiLoCo(scope="hosts"), shard_optimizer=True)
     assert DiLoCo(50) == DiLoCo(50) != DiLoCo(51)

@@ -27,8 +27,8 @@ class LocalSGD(Sync):
 
     Ranks read the same batches as without `sync`. They synchronize after every H steps, at the end of an epoch, and before
     `evaluate` and `predict`, so all ranks validate, save and return the same weights, and an epoch's metrics cover all samples.
-    Batch normalization statistics are averaged too. The optimizer state and a loss scale stay local until `fit` ends; then all
-    ranks get those of rank 0.
+    Batch normalization statistics and the moving averages of `use_ema` are averaged too. Other optimizer state and a loss scale
+    stay local until `fit` ends; then all ranks get those of rank 0.
 
     With `fragments`, no step waits for the whole model: every H / P steps the next of P fragments is sent, and the mean of the
     previous one, which was in flight meanwhile, is applied. What a rank has changed since it sent a fragment is kept on top.

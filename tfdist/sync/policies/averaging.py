@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar
 
 import numpy as np
@@ -13,9 +14,10 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
-from tfdist._compat.variables import first_copy, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.variables import copies, first_copy, optimizer_variables, optimizers_of, unwrap
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.state.placement import PARTIAL, PER_RANK, placement_of, REPLICATED, set_placement
+from tfdist.state.placement import Owned, PARTIAL, PER_RANK, placement_of, REPLICATED, set_placement
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
 from tfdist.step.features import optimizer_features
@@ -40,14 +42,28 @@ class WeightAveraging(LocalStepPolicy):
         self._has_local_slots = False
 
     def join(self, model: keras.Model) -> None:
-        self._begin_round(model)
+        self._model = model
+        weights = [first_copy(unwrap(weight)) for weight in model.trainable_weights]
+        outers, parts = self._outers.get(model, []), self._fragments()
+        is_same = len(outers) == len(parts) and all(o.fits(weights[p]) for o, p in zip(outers, parts, strict=True))
+        if self._sync.outer_optimizer is not None and weights and not is_same:  # some layers may have been frozen
+            self._outers[model] = [OuterOptimizer(self._sync.outer_optimizer, [*map(tf.identity, weights[p])]) for p in parts]
+
+    @contextlib.contextmanager
+    def sharing_state(self) -> Iterator[None]:
+        slots = [slot for slot in self._slots() if placement_of(slot) is PER_RANK]
+        set_placement(slots, REPLICATED)
+        try:
+            yield
+        finally:
+            set_placement(slots, PER_RANK)
 
     def variables(self) -> list[tf.Variable]:
         outers = self._outers.get(self._model, []) if self._model is not None else []
         return [slot for outer in outers for slot in outer.state()]
 
     def _begin_round(self, model: keras.Model) -> None:
-        self._model = model
+        self.join(model)
         self._weights = [unwrap(weight) for weight in model.trainable_weights]
         self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
         for optimizer in optimizers_of(model):
@@ -55,19 +71,44 @@ class WeightAveraging(LocalStepPolicy):
             if not any(placement_of(slot) is PARTIAL for slot in optimizer_state(optimizer)):
                 features[Feature.DGC] = None  # where all layers are below `dense_below`, it is momentum SGD
             check_compatible(features)
-            set_placement([slot for slot in optimizer_state(optimizer) if placement_of(slot) is REPLICATED], PER_RANK)
+        self._localize_slots()
+
+    def _slots(self) -> list[tf.Variable]:
+        """The state of all optimizers that rounds do not average."""
+        averaged = set(map(id, self._moving_averages()))
+        found = [slot for each in optimizers_of(self._model) for slot in (*optimizer_state(each), *_loss_scale_state(each))]
+        return [slot for slot in found if id(slot) not in averaged]
+
+    def _moving_averages(self) -> list[tf.Variable]:
+        """Those of `use_ema`. They are linear in the weights, so their mean is the moving average of the mean weights."""
+        inner = [each for optimizer in optimizers_of(self._model) for each in nested(optimizer)]
+        found = [average for each in inner for average in vars(each).get("_model_variables_moving_average", ())]
+        return [unwrap(average) for average in found if average is not None]
+
+    def _statistics(self) -> list[tf.Variable]:
+        return list({id(each): each for each in (*super()._statistics(), *self._moving_averages())}.values())
+
+    def _localize_slots(self) -> None:
+        for slot in self._slots():
+            if isinstance(placement := placement_of(slot), Owned):
+                placement.key = PER_RANK.key  # its owners on different hosts have different values
+            elif placement is REPLICATED:
+                set_placement([slot], PER_RANK)
         self._has_local_slots = True
-        outers, parts = self._outers.get(model, []), self._fragments()
-        is_same = len(outers) == len(parts) and all(o.fits(self._start[p]) for o, p in zip(outers, parts, strict=True))
-        if self._sync.outer_optimizer is not None and not is_same:  # some layers may have been frozen
-            self._outers[model] = [OuterOptimizer(self._sync.outer_optimizer, self._start[part]) for part in parts]
+
+    def _localize_weights(self) -> None:
+        """Marks what differs by rank after a round's first step, which may have built the optimizer."""
+        if placement_of(self._weights[0]) is not PER_RANK:
+            set_placement([*self._weights, *self._moving_averages()], PER_RANK)
+            self._localize_slots()
 
     def _fragments(self) -> list[slice]:
         """The weights of each outer optimizer."""
         return [slice(0, len(self._model.trainable_weights))]
 
     def _end_round(self) -> None:
-        set_placement(self._weights, REPLICATED)  # a rank that is behind after a failure receives those of the others
+        # A rank that is behind after a failure receives those of the others.
+        set_placement([*self._weights, *self._moving_averages()], REPLICATED)
         super()._end_round()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
@@ -96,6 +137,10 @@ class WeightAveraging(LocalStepPolicy):
             slots = [each for each in training_variables(self._model) if id(each) not in weights]
             set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
             self._runner.initial_values.broadcast(slots)
+            for slot in slots:
+                if isinstance(placement := placement_of(slot), Owned):  # also the owners on other hosts take the first host's
+                    placement.gather_into(slot, self._group, copies(slot))
+                    set_placement([slot], REPLICATED)
             self._has_local_slots = False
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
@@ -108,7 +153,7 @@ class WeightAveraging(LocalStepPolicy):
         self._begin_round(model)
         if self.steps:
             self._start = [tf.constant(saved[f"round{i}"]) for i in range(len(self._weights))]
-            set_placement(self._weights, PER_RANK)
+            self._localize_weights()
         for index, slot in enumerate(self.variables()):
             slot.assign(saved.get(f"outer{index}", slot))
 
@@ -137,14 +182,19 @@ class OuterOptimizer:
         return [tf.identity(variable) for variable in self._variables]
 
     def state(self) -> list[tf.Variable]:
-        without_strategy(lambda: build(self._optimizer, self._variables))
+        without_strategy(lambda: [build(each, self._variables) for each in nested(self._optimizer)])
         return optimizer_state(self._optimizer)
 
 
 def optimizer_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """An optimizer's variables without the learning rate, which callbacks set."""
+    """An optimizer's variables without the learning rate, which callbacks set, and the loss scale."""
     rate = rate_variable(optimizer) if has_rate_variable(optimizer) else None
-    return [slot for slot in optimizer_variables(optimizer) if slot is not rate]
+    others = {id(rate), *map(id, _loss_scale_state(optimizer))}
+    return [slot for slot in optimizer_variables(optimizer) if id(slot) not in others]
+
+
+def _loss_scale_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
+    return [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
 
 
 def without_strategy(function: Callable[[], _Result]) -> _Result:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import time
 import weakref
 from collections.abc import Mapping
+from concurrent.futures import Future
 
 import numpy as np
 import tensorflow as tf
@@ -12,14 +14,18 @@ import tensorflow as tf
 from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
+from tfdist.cluster.notice import notice
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import host_variable
-from tfdist.compatibility import Features
+from tfdist.compatibility import Feature, Features
 from tfdist.errors import CheckpointError, UsageError
 from tfdist.state.store import assign
 from tfdist.step.components import SyncPolicy
+from tfdist.step.features import pipeline_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.base import Sync
+
+_log = logging.getLogger(__name__)
 
 
 class LocalStepPolicy(SyncPolicy):
@@ -30,13 +36,12 @@ class LocalStepPolicy(SyncPolicy):
 
     Attributes:
         has_local_state: Whether each rank has its own weights and optimizer state between synchronizations.
-        staleness: By how many steps gradients are delayed.
         exchanges: The number of synchronizations.
         exchange_s: How long this rank has waited for them.
         handed_bytes: What this rank has passed to all-reduces, before compression.
     """
 
-    has_local_steps, has_local_state, staleness = True, False, 0
+    has_local_steps, has_local_state = True, False
 
     def __init__(self, sync: Sync, runner: StepRunner) -> None:
         if type(self)._deltas is LocalStepPolicy._deltas and type(self).exchange is LocalStepPolicy.exchange:
@@ -44,7 +49,9 @@ class LocalStepPolicy(SyncPolicy):
             raise UsageError(message, policy=type(self).__name__)
         self._sync, self._runner, self._group = sync, runner, runner.group
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
-        self._residuals = ReducerState() if runner.group.compresses else None
+        self._residuals = ReducerState()  # the model's, from its first step on
+        compresses = self._group.compresses and sync.features.get(Feature.BACKGROUND_SYNC)
+        self._background = self._group.split_reducer([range(self._group.size)]) if compresses else None
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
         self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()
@@ -80,6 +87,24 @@ class LocalStepPolicy(SyncPolicy):
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         self._was_interrupted = False
+        self._shorten_executions(arguments["self"])
+        _forget_shared_trace(arguments["self"])
+
+    def _period(self, model: keras.Model) -> int:
+        """`end_steps` has work only after multiples of this many steps; 0 if it has none within an epoch."""
+        return 0
+
+    def _shorten_executions(self, model: keras.Model) -> None:
+        """Lowers `steps_per_execution` to a divisor of the period, since an execution cannot be interrupted."""
+        given = 1 if getattr(model, "steps_per_execution", None) is None else int(model.steps_per_execution)
+        period = 1 if pipeline_features(model) else self._period(model)  # a pipeline runs an execution as one step
+        if period and getattr(model, "autotune_steps_per_execution", False):  # Keras 2
+            model.autotune_steps_per_execution = False
+        if period % given:
+            model.steps_per_execution = steps = max(n for n in range(1, given) if period % n == 0)
+            model.train_function = model.test_function = model.predict_function = None  # Keras 3 traces the number
+            if self._group.rank == 0:
+                notice(_log, "`sync` works between executions: steps_per_execution is lowered from %d to %d.", given, steps)
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         self.synchronize()
@@ -89,8 +114,7 @@ class LocalStepPolicy(SyncPolicy):
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._is_stepping, self._was_interrupted = False, not completed
-        if not KERAS_3 and self._model is not None:
-            self._model.train_function = None  # `train_on_batch`, whose steps are synchronous, would reuse it
+        _forget_shared_trace(model)
         if completed:
             self._replicate_optimizer_state()
 
@@ -103,6 +127,7 @@ class LocalStepPolicy(SyncPolicy):
 
     def begin_steps(self, model: keras.Model) -> None:
         self._model, self._is_stepping = model, True
+        self._residuals = self._runner.compression_state.current().within("sync")
 
     def end_steps(self) -> None:
         self._is_stepping = False
@@ -129,11 +154,18 @@ class LocalStepPolicy(SyncPolicy):
         deltas, written = self._deltas(share), self._statistics()
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*deltas, *values])
-        totals = self._runner.exchange_deltas(deltas, self._residuals)
+        totals = self._runner.exchange_deltas(deltas, self._residuals if self._group.compresses else None)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
             assign(variable, value) if total is None else total.assign(value)
         self._apply(totals)
+
+    def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
+        """Starts the all-reduce of what `pack_weighted` returned; each number has its own residuals."""
+        self.handed_bytes += packed.nbytes
+        if self._background is None:
+            return self._runner.begin_exchange(packed)
+        return self._background.begin_weighted(packed, self._residuals.within(f"{number}, {packed.nbytes} bytes"))
 
     def _statistics(self) -> list[tf.Variable]:
         """The metrics and statistics that steps write, in the order of tracing, which is the same on all ranks."""
@@ -190,6 +222,12 @@ class LocalStepPolicy(SyncPolicy):
         for index, statistic in _untrained_weights(model).items():
             if is_same_size and f"statistic{index}" in saved:
                 assign(statistic, saved[f"statistic{index}"][rank])
+
+
+def _forget_shared_trace(model: keras.Model) -> None:
+    """Keras 2 and pipelines have one trace for the local steps of `fit` and the synchronous ones of `train_on_batch`."""
+    if not KERAS_3 or pipeline_features(model):
+        model.train_function = None
 
 
 def statistics_of(model: keras.Model) -> list[tf.Variable]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import weakref
 from collections.abc import Callable, Mapping
 
@@ -64,6 +65,9 @@ class FederatedRounds(WeightAveraging):
             message = "`fit` trains on the data of `clients`: call model.fit(epochs=...) without data."
             raise InvalidArgumentError(message, x=type(arguments["x"]).__name__, clients=len(self._sync.clients))
         arguments |= {"x": self._sync.clients[0], "shuffle": False}
+
+    def _period(self, model: keras.Model) -> int:
+        return self._sync.local_epochs * math.gcd(*(max(int(client.cardinality()), 1) for client in self._sync.clients or ()))
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._is_in_round = False

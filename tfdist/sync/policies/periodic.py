@@ -9,9 +9,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import optimizers_of
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.graph_state import distinct
-from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
-from tfdist.state.placement import PER_RANK, set_placement
 from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
@@ -29,7 +27,7 @@ class PeriodicAveraging(WeightAveraging):
         hosts = self._group.global_world.topology.groups
         self._host_group = self._group.split(hosts) if sync.scope == "hosts" else None
         self._device_group = self._group.split_on_devices(hosts) if sync.scope == "hosts" else None
-        self._is_local = self._is_traced_local = False
+        self._is_local = self._is_traced_local = self._was_synchronous = False
 
     @property
     def pending_steps(self) -> int | None:
@@ -47,9 +45,18 @@ class PeriodicAveraging(WeightAveraging):
         if self._device_group is not None:
             share = self._share_of_host(self._host_group, samples)
             with tf.device(self._group.device):
-                return unpack(self._runner.exchange_dense([pack(gradients) * share], self._device_group)[0], gradients)
-        (total,) = self._runner.exchange_dense([pack_weighted(gradients, samples)], self._host_group)
+                return unpack(self._all_reduce(pack(gradients) * share, self._device_group), gradients)
+        total = self._all_reduce(pack_weighted(gradients, samples), self._host_group)
         return unpack(total[:-1] / tf.maximum(total[-1], 1), gradients)
+
+    def sum_over_peers(self, value: tf.Tensor) -> tf.Tensor:
+        return value if self._host_group is None else self._all_reduce(tf.reshape(value, [1]), self._host_group)[0]
+
+    def _all_reduce(self, flat: tf.Tensor, ranks: Subgroup) -> tf.Tensor:
+        if not self._runner.updater.is_partitioned:
+            return self._runner.exchange_dense([flat], ranks)[0]
+        # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the new weights.
+        return tf.reshape(self._group.in_order(lambda name: ranks.all_reduce(flat, name)), flat.shape)
 
     def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
         """This rank's share of its host's samples. It is the step's barrier too: waiting here for a busy rank has no time-out."""
@@ -65,12 +72,20 @@ class PeriodicAveraging(WeightAveraging):
         optimizers = optimizers_of(model) if self._sync.start_step else ()
         iterations = max((int(tf.convert_to_tensor(optimizer.iterations)) for optimizer in optimizers), default=0)
         self._is_local = bool(model.built and model.trainable_weights) and iterations >= self._sync.start_step
+        if self._runner.recovery.is_elastic and self._is_local == self._was_synchronous:
+            self._was_synchronous = not self._is_local
+            if self._is_local:  # a rank that is behind after a failure can catch up only while the state is replicated
+                self._group.barrier(lambda: "begin local steps")
+            else:
+                self.join(model)  # all ranks must have the variables that a joining worker expects
         if self._is_local and not self.steps:
             self._runner.initial_values.broadcast_new()
             self._begin_round(model)
         if not self._is_local:  # a checkpoint may have been written in the middle of a round
             self.synchronize()
-            self._replicate_optimizer_state()
+            if self._has_local_slots:
+                self._replicate_optimizer_state()
+                self._runner.updater.release(model.optimizer)
         if self._is_local != self._is_traced_local and model.train_function is not None:
             retrace_train_step(model)
             self._runner.recovery.wrap_steps(model)
@@ -78,16 +93,12 @@ class PeriodicAveraging(WeightAveraging):
     def end_steps(self) -> None:
         super().end_steps()
         if self.steps:
-            set_placement(self._weights, PER_RANK)
+            self._localize_weights()
             self._after_steps()
 
     def _after_steps(self) -> None:
         if self.steps >= self._sync.every_steps:
             self.synchronize()
 
-    def _begin_round(self, model: keras.Model) -> None:
-        sync, steps = self._sync, model.steps_per_execution
-        if sync.every_steps // sync.fragments % steps:
-            message = "Ranks synchronize between executions, so `steps_per_execution` must divide `every_steps // fragments`."
-            raise InvalidArgumentError(message, steps_per_execution=steps, every_steps=sync.every_steps, fragments=sync.fragments)
-        super()._begin_round(model)
+    def _period(self, model: keras.Model) -> int:
+        return self._sync.every_steps

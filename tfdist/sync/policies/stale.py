@@ -48,9 +48,8 @@ class StaleGradients(LocalStepPolicy):
         return unpack(delayed, gradients)
 
     def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
-        self.handed_bytes += packed.nbytes
         sent = self._in_flight.setdefault(number, collections.deque())
-        sent.append(InFlight(self._runner.begin_exchange(packed), weights))
+        sent.append(InFlight(self._begin_exchange(packed, number), weights))
         if len(sent) <= self._sync.staleness:
             return np.zeros(len(packed) - 1, np.float32)
         arrived, start_s = sent.popleft(), time.perf_counter()
@@ -58,6 +57,8 @@ class StaleGradients(LocalStepPolicy):
         self.exchanges += 1
         self.exchange_s += time.perf_counter() - start_s
         mean, before = total[:-1] / total[-1], self._mean_squares.get(number)
+        if self._sync.compensation == "delay" and not np.isfinite(mean).all():  # loss scaling skips it
+            return mean
         gradient, self._mean_squares[number] = self._sync.correct(mean, weights, arrived.weights, before)
         return gradient
 

@@ -35,6 +35,10 @@ class StreamingRounds(PeriodicAveraging):
         super().on_fit_begin(arguments)
         self._in_flight = None
 
+    def _period(self, model: keras.Model) -> int:
+        count = min(self._sync.fragments, len(model.trainable_weights)) if model.built else 0
+        return self._sync.every_steps // count if count and self._sync.every_steps % count == 0 else 1
+
     def _after_steps(self) -> None:
         while self._turns < count_fragment_syncs(self.steps, self._sync.every_steps, len(self._slices)):
             self._send(self._turns % len(self._slices))
@@ -89,8 +93,7 @@ class StreamingRounds(PeriodicAveraging):
         packed = pack_weighted([pack(self._start[part]) - weights], weight).numpy()
         self._sent_at[index] = now
         self.exchanges += 1
-        self.handed_bytes += packed.nbytes
-        self._in_flight = InFlight(self._runner.begin_exchange(packed), weights.numpy(), index)
+        self._in_flight = InFlight(self._begin_exchange(packed, index), weights.numpy(), index)
 
     def _receive(self) -> None:
         """Applies the fragment in flight, keeping on top of it what this rank has changed since sending it."""

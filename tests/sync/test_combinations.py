@@ -1,0 +1,186 @@
+"""Sync policies together with other features, each against the same training without that feature."""
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tests.callbacks.snapshot import snapshot
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.sync.test_local_sgd import between_hosts, some_rows
+from tests.training import assert_equal_on_all_ranks, dense, init, mlp
+from tfdist import HierarchicalStrategy
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import IncompatibleFeaturesError
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.optimizers import GradientAccumulation
+from tfdist.pipeline import PipelineModel
+from tfdist.state.placement import placement_of
+from tfdist.state.training_state import training_variables
+from tfdist.sync import BoundedStaleness, DiLoCo, FederatedAveraging, LocalSGD
+
+XLA = {"jit_compile": keras.__version__ >= "3"}
+
+
+def sgd(**settings):
+    return keras.optimizers.SGD(0.1, **{"momentum": 0.5, **settings})
+
+
+def scaled(**settings):
+    return LossScaleOptimizer(sgd(**settings), 4.0, dynamic_growth_steps=2)
+
+
+def federated(**settings):
+    x, y = some_rows(64)
+    parts = (slice(0, 16), slice(16, 48), slice(48, 64))
+    return FederatedAveraging(clients=[tf.data.Dataset.from_tensor_slices((x[p], y[p])).batch(8) for p in parts], **settings)
+
+
+def with_table():
+    """Its table has a sparse gradient, and is large enough to be sharded by rows."""
+    indices = keras.layers.Lambda(lambda x: tf.cast(tf.abs(x) * 8, tf.int32), output_shape=(6,))
+    table = keras.layers.Embedding(40, 2, embeddings_initializer=init(0))
+    return keras.Sequential([keras.Input((6,)), indices, table, keras.layers.Flatten(), dense(1, 1)])
+
+
+def train(sync, optimizer=sgd, build=mlp, *, data=None, callbacks=(), options=None, **settings):
+    """Two epochs; by default the last batch has three samples."""
+    strategy = HierarchicalStrategy(sync=sync, **(options or {}))
+    with strategy.scope():
+        model = build()
+        model.compile(optimizer(), "mse", **settings)
+    x, y = data or some_rows(51)
+    given = {} if isinstance(sync, FederatedAveraging) else {"x": x, "y": y, "batch_size": 8, "shuffle": False}
+    model.fit(**given, epochs=2, verbose=0, callbacks=list(callbacks))
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+    return model
+
+
+def distance(first, second):
+    return np.max([np.abs(mine - theirs).max() for mine, theirs in zip(first.get_weights(), second.get_weights(), strict=True)])
+
+
+def train_and_resume(name, *args, callbacks=(), **kwargs):
+    """Also checks that resuming in the middle of the second epoch gives the same bits."""
+    saving = [CheckpointAndResume(f"{name} whole", every_steps=3), snapshot(f"{name} whole", name, after_steps=7 + 5)]
+    whole = train(*args, callbacks=[*saving, *callbacks], **kwargs)
+    assert distance(whole, train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs)) == 0
+    return whole
+
+
+def overflowing(*rows):
+    x, y = some_rows(51)
+    y[list(rows)] = np.inf
+    return x, y
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
+    sync = BoundedStaleness(2, "delay")
+    found = train(sync, scaled, with_table, **XLA)
+    assert found.optimizer.scale == 4 * 2**7
+    assert distance(found, train(sync, sgd, with_table)) < 1e-5
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_overflows_in_flight_halve_the_loss_scale_once():
+    sync, settings = BoundedStaleness(2, "delay"), {"data": overflowing(0, 8, 16), "options": {"compression": "int8"}}
+    with between_hosts():
+        model = train_and_resume("late", sync, lambda: LossScaleOptimizer(sgd(), 64.0), **settings)
+    assert (model.optimizer.scale, int(model.optimizer.iterations.numpy())) == (16, 14 - 6)
+    with refused(IncompatibleFeaturesError, stale_gradients=..., loss_scaling=..., accumulation=...):
+        train(sync, lambda: LossScaleOptimizer(GradientAccumulation(sgd(), 2)))
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_clients_with_loss_scaling_and_steps_per_execution():
+    found = train(federated(proximal=0.5), scaled, steps_per_execution=3, **XLA)
+    assert int(found.steps_per_execution) == 2
+    assert found.optimizer.scale == 4 * 2**4  # a client with few steps would never reach a usable scale of its own
+    assert distance(found, train(federated(proximal=0.5))) < 1e-5
+    with refused(IncompatibleFeaturesError, federated=True, ema="SGD"):
+        train(federated(), lambda: sgd(use_ema=True))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_steps_per_execution_need_not_divide_the_period():
+    for sync, steps in ((LocalSGD(4), 2), (LocalSGD(7, fragments=2), 1)):
+        found = train(sync, steps_per_execution=3)
+        assert int(found.steps_per_execution) == steps
+        assert distance(found, train(sync)) < 1e-6
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
+def test_background_all_reduces_are_compressed():
+    with between_hosts():
+        late = BoundedStaleness(1)
+        assert 0 < distance(train(late, options={"compression": "fp16"}), train(late)) < 1e-3
+        sync = DiLoCo(4, fragments=2)
+        assert 0 < distance(train_and_resume("fragments", sync, options={"compression": "int8"}), train(sync)) < 0.01
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_moving_averages_are_those_of_the_mean_weights():
+    def averaging(create=sgd):
+        return create(momentum=0.0, use_ema=True, ema_momentum=0.8)
+
+    assert distance(train(LocalSGD(1), averaging, **XLA), train(None, averaging)) < 1e-6
+    with between_hosts():
+        train_and_resume("averages", DiLoCo(4), lambda: averaging(scaled), options={"compression": "int8"})
+
+
+def pipelined(build=mlp, schedule="gpipe", microbatches=2):
+    def pipeline():
+        return PipelineModel(build(), schedule=schedule, microbatches=microbatches, balance="parameters")
+
+    return {"build": pipeline, "options": {"pipelined": True}}
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_each_process_has_a_pipeline():
+    for sync, schedule, rows in ((BoundedStaleness(2), "1f1b", 53), (federated(proximal=0.5), "gpipe", 0)):
+        found = train(sync, scaled, **pipelined(schedule=schedule), data=some_rows(rows), steps_per_execution=2, **XLA)
+        assert distance(found, train(sync, data=some_rows(rows))) < 1e-5
+    with refused(IncompatibleFeaturesError, sync="LocalSGD", async_pipeline="stash"):
+        train(LocalSGD(2), **pipelined(schedule="stash"))
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_rounds_of_a_pipeline_average_its_statistics():
+    def normalized():
+        return keras.Sequential([keras.Input((6,)), dense(4, 1), keras.layers.BatchNormalization(momentum=0.5), dense(1, 2)])
+
+    sync, data = LocalSGD(3, start_step=2), some_rows(49)  # the second rank has no sample of the last batch
+    found = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
+    expected = train(sync, sgd, normalized, data=data, options={"devices": ["CPU:0"]})
+    assert distance(found, expected) < 1e-5
+    np.testing.assert_allclose(found.history.history["loss"], expected.history.history["loss"], rtol=1e-4)
+    found.train_on_batch(*some_rows(8))
+    assert_equal_on_all_ranks(found.distribute_strategy, found.get_weights())
+
+
+@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
+def test_hosts_shard_their_optimizer_state():
+    class Sharded(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            (slot,) = [each for each in training_variables(self.model) if each.shape == (40, 2)][1:]
+            assert len(placement_of(slot).local_range(slot)) == 40
+
+    sync, options = DiLoCo(3, scope="hosts"), {"shard_optimizer": "hosts"}
+    with between_hosts(ranks_a_host=2):
+        found = train_and_resume("shards", sync, sgd, with_table, options=options, callbacks=[Sharded()])
+        expected = train(sync, sgd, with_table)
+    for mine, theirs in zip(training_variables(found), training_variables(expected), strict=True):
+        np.testing.assert_allclose(mine.numpy(), theirs.numpy(), atol=1e-6)
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
+def test_the_ranks_of_a_host_skip_an_accumulated_batch_together():
+    """On one host, the steps are those of all ranks."""
+
+    def optimizer():
+        return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
+
+    data = tuple(each[:48] for each in overflowing(9))
+    found = train(LocalSGD(3, start_step=1, scope="hosts"), optimizer, data=data, options={"shard_optimizer": "hosts"}, **XLA)
+    assert distance(found, train(None, optimizer, data=data)) < 1e-5
