@@ -2,13 +2,15 @@
 
     python benchmarks/memory.py                                                 all cases, about 20 minutes; Linux only
     python benchmarks/memory.py train --modes replicated shard_optimizer        some of them
+    python benchmarks/memory.py train --layers 10 --width 1280 --optimizer rmsprop --batch-size 2048 --ranks 2 --input repeated
 
 train     Dense layers in each mode: the peak while building, training, saving within `fit`, and after it, when rank 0 alone saves.
 limit     Which modes train within `--limit-mb`; a job is ended as soon as one of its ranks exceeds that.
 startup   An embedding table with and without `tfdist.distribute()`: the peak, and the time until the first step has ended.
 
 All figures are the peak resident memory (VmHWM) of one phase, in MB above a process that has imported TensorFlow and created its
-strategy. Each case replaces its entry in benchmarks/results/memory.json.
+strategy. They include the input: with arrays, `x_mb` and a tensor of that size for each of x and y.
+Each case replaces its entry in benchmarks/results/memory.json.
 """
 
 import argparse
@@ -32,6 +34,8 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=24)
     parser.add_argument("--width", type=int, default=2048)
     parser.add_argument("--optimizer", default="adam")
+    parser.add_argument("--batch-size", type=int, default=8, help="of all ranks together")
+    parser.add_argument("--input", choices=("arrays", "repeated"), default="arrays", help="NumPy arrays, or one sample repeated")
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--no-saving", action="store_true")
     parser.add_argument("--limit-mb", type=int, default=1100)
@@ -44,6 +48,8 @@ def main() -> None:
     if not set(options.cases) <= set(CASES) or options.steps < 2:
         parser.error(f"the cases are {CASES}, and --steps must be at least 2")
     model = f"{options.layers} x {options.width}, {options.optimizer}"
+    if (options.batch_size, options.input) != (8, "arrays"):
+        model += f" at batch {options.batch_size} ({options.input})"
     for mode in (options.modes or RANKS) if "train" in options.cases else ():
         for ranks in options.ranks or RANKS[mode]:
             keep(f"train, {model}, {mode}, {ranks} ranks", run("train", mode, ranks))
@@ -109,6 +115,7 @@ def status_mb(field: str, pid: str = "self") -> float:
 def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None:
     import keras
     import numpy as np
+    import tensorflow as tf
 
     import tfdist
 
@@ -124,12 +131,12 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
             print(f"  {phase}: {peaks[phase]} MB on rank 0, {seconds[phase]} s", file=sys.stderr)
         pathlib.Path("/proc/self/clear_refs").write_text("5")  # resets the peak
 
-    samples, hook = 8 * options.steps, keras.callbacks.LambdaCallback
+    samples, hook = options.batch_size * options.steps, keras.callbacks.LambdaCallback
     if case == "startup":
         x, y = np.arange(samples)[:, None], np.ones((samples, 1, 64), "float32")
         model = keras.Sequential([keras.Input((1,), dtype="int64"), keras.layers.Embedding(options.rows, 64)])
     else:
-        x = y = np.random.default_rng(0).normal(size=(samples, options.width)).astype("float32")
+        x = y = np.random.default_rng(0).standard_normal((samples if options.input == "arrays" else 1, options.width), "float32")
         layers = [keras.layers.Dense(options.width, "tanh") for _ in range(options.layers)]
         model = keras.Sequential([keras.Input((options.width,)), *layers])
     model.compile("sgd" if case == "startup" else options.optimizer, "mse")
@@ -140,14 +147,18 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
     saves, path = case == "train" and not options.no_saving, f"{folder}/model.keras"
     if saves:
         callbacks += [keras.callbacks.ModelCheckpoint(path), hook(on_epoch_end=lambda epoch, logs: end("saving in fit"))]
-    model.fit(x, y, batch_size=8, shuffle=False, verbose=0, callbacks=callbacks)
+    data = {"x": x, "y": y, "batch_size": options.batch_size}
+    if options.input == "repeated":
+        data = {"x": tf.data.Dataset.from_tensors((x[0], y[0])).repeat(samples).batch(options.batch_size)}
+    model.fit(**data, shuffle=False, verbose=0, callbacks=callbacks)
     if saves and strategy.is_chief:
         model.save(path)
     if strategy is not None:
         strategy.extended.group.barrier(lambda: "end")  # what the others send to rank 0 counts too
     end("after fit")
     seconds |= {"until the first step ends": round(steps[0] - ends[0], 2), "step": round(float(np.median(np.diff(steps))), 3)}
-    common.tell({"weights_mb": round(model.count_params() * 4 / 1e6), "peak_mb": peaks, "seconds": seconds})
+    sizes = {"weights_mb": round(model.count_params() * 4 / 1e6), "x_mb": round(x.nbytes / 1e6)}
+    common.tell({**sizes, "peak_mb": peaks, "seconds": seconds})
 
 
 if __name__ == "__main__":

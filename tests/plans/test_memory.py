@@ -15,7 +15,8 @@ KERNEL = 4 * 2048**2
 
 
 def dense(layers, width):
-    return [Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)] * (1 if k else 2)) for k in range(layers)]
+    first, *others = (Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)]) for _ in range(layers))
+    return [Layer(first.weights, first.saved * 2, sample_bytes=8 * width), *others]
 
 
 def kernels(count, **kwargs):
@@ -30,20 +31,25 @@ def options(layers, batch_size=8, slots=2, hosts=1, ranks_per_host=4):
     return {each.write: each for each in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))}
 
 
-def estimate_of(name, batch_size=8):
+def estimate_of(name):
+    batch_size = int(given[1]) if (given := re.search(r"at batch (\d+)", name)) else 8
     kind, shape, *rest = name.split(", ")
     count, width = map(int, shape.split(" x "))
     ranks = int(re.match(r"\d*", rest[-1])[0] or 1)
     if kind == "startup":
         return options(table(count), batch_size, 0, 1, ranks)[""]
-    return options(dense(count, width), batch_size, SLOTS[rest[0]], 1, ranks)["" if rest[1] == "replicated" else f"{rest[1]}=True"]
+    slots = SLOTS[rest[0].split()[0]]
+    return options(dense(count, width), batch_size, slots, 1, ranks)["" if rest[1] == "replicated" else f"{rest[1]}=True"]
 
 
-def compare(name, case, batch_size=8):
-    """The estimated and the measured MB of the fullest rank."""
-    estimate = estimate_of(name, batch_size)
+def compare(name, case):
+    """The estimated and the measured MB of the fullest rank, without the data: an array, and its tensors as x and as y."""
+    estimate, data_mb = estimate_of(name), 3 * case.get("x_mb", 0)
     in_fit = max(max(peaks) for phase, peaks in case["peak_mb"].items() if phase != "after fit")
-    return {"until fit ends": (estimate.training_bytes / 1e6, in_fit), "overall": (estimate.cpu_bytes / 1e6, case["highest_mb"])}
+    return {
+        "until fit ends": (estimate.training_bytes / 1e6, in_fit - data_mb),
+        "overall": (estimate.cpu_bytes / 1e6, case["highest_mb"] - data_mb),
+    }
 
 
 @pytest.mark.parametrize("name", STORED)

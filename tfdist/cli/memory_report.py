@@ -12,8 +12,9 @@ from tfdist.pipeline.partition import partition
 from tfdist.plans import memory
 from tfdist.plans.memory import Estimate, Layer, Limits, Training, Weight, weights_of
 
-_CLOSE = 0.65  # with a large batch, the estimate has been 31 % too low
+_CLOSE = 0.8  # the estimate may be 15 % too low, and the input may hold more batches
 _CAPTION = """Estimated, without TensorFlow itself and your data; cheapest first.
+For NumPy arrays add twice their size: each rank holds them, and a copy as tensors.
 Peaks include building the model, and the end of fit, where shard_optimizer and pipelines gather the optimizer state."""
 _ROWS = ("weights", "gradients", "optimizer state", "activations", "buffers", "runtime")
 _PEAKS = ("CPU: in epochs", "CPU: peak", "GPU: peak", "GPU: on host")

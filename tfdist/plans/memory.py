@@ -13,6 +13,7 @@ from tfdist.plans.shards import Layout, min_sharded_bytes, MIN_TABLE_BYTES
 
 # Graphs, kernels and threads. Only these two are calibrated, on benchmarks/results/memory.json; the rest counts tensors.
 _RUNTIME_BYTES, _RUNTIME_BYTES_PER_VARIABLE = 40e6, 1e6
+_INPUT_BATCHES = 4  # one in use, two prefetched, and one being read
 _MMAP_BYTES = 32 * 2**20  # from this size on, glibc always returns freed memory to the system
 
 
@@ -48,6 +49,7 @@ class Layer(NamedTuple):
 
     weights: list[Weight]
     saved: list[Size]
+    sample_bytes: int = 0  # in the first layer: of the inputs and targets of one sample
 
 
 class Training(NamedTuple):
@@ -80,7 +82,7 @@ class Estimate(NamedTuple):
 
     write: str  # the argument as the user writes it; empty for replicated training
     step_bytes: Parts
-    runtime_bytes: float
+    runtime_bytes: float  # with the batches in the input pipeline
     training_bytes: float  # on a CPU: the peak until the last epoch ends
     cpu_bytes: float  # the same with the end of `fit`, which may gather the optimizer state
     device_bytes: float  # with a GPU: the peak on it
@@ -190,6 +192,7 @@ def _estimate(job: Training, write: str, step: Parts, building: float, after_fit
     """On a CPU, malloc keeps freed memory for the thread that had it: variables and a step's tensors never reuse each other's."""
     weights = weights_of(job.layers)
     runtime = _RUNTIME_BYTES + _RUNTIME_BYTES_PER_VARIABLE * len(weights)
+    runtime += _INPUT_BATCHES * math.ceil(job.batch_size / job.ranks) * sum(layer.sample_bytes for layer in job.layers)
     kept = _building([each for each in weights if each.size_bytes < _MMAP_BYTES])
     training = max(building, sum(step), kept + step.gradients + step.activations + step.buffers)
     on_cpu = max(training, after_fit + step.gradients)

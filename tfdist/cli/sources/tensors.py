@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 import tensorflow as tf
@@ -54,7 +55,9 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
     owners = {id(variable): layer for layer in _leaves(model) for variable in layer.variables}
     weights = {key: _weight(each, id(each) in trained, handles.get(key), samples) for key, each in variables.items()}
     keys = {inner.name: key for key, inner in handles.items()}
-    layers, owner, unknown = [Layer([], [])], None, 0
+    input_bytes, output_bytes = (_sample_bytes(each, sequence_length) for each in (model.inputs, model.outputs))
+    # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose targets are labels.
+    layers, owner, unknown = [Layer([], [], input_bytes + min(input_bytes, output_bytes))], None, 0
     for op in forward:
         for key in [keys[tensor.name] for tensor in op.inputs if tensor.name in keys]:
             previous, owner = owner, owners.get(id(variables[key]), owner)
@@ -68,6 +71,10 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
     read = {weight for layer in layers for weight in layer.weights}
     layers[-1].weights.extend(each for each in weights.values() if each not in read)
     return layers, [f"Activations are too low: {unknown} tensors of loops or of dynamic shape are left out."] if unknown else []
+
+
+def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None) -> int:
+    return sum(tf.as_dtype(each.dtype).size * math.prod(n or sequence_length or 1 for n in each.shape[1:]) for each in tensors)
 
 
 def _trace(model: keras.Model, samples: int, sequence_length: int | None) -> tf.types.experimental.ConcreteFunction:
