@@ -1,16 +1,21 @@
-"""Is the setting that `tfdist plan --advise` names the fastest one?
+"""Does `tfdist plan --advise` predict the step time of each setting, and name the fastest?
 
-    sudo python benchmarks/advice.py            about 20 minutes
+    sudo python benchmarks/advice.py                                           about 5 minutes
+    sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0   the cases that the planner's constants were fitted to
 
-Two test hosts with one process each train two small models by `fit`, on three networks, with each setting that the
-planner knows, in turns. The planner is asked as a user asks it, in a job on the same hosts, and told how long a step takes on one
-that trains alone. Printed is how much longer a step takes with what it advises than with what was the fastest; at most 1.10 x is
-wanted. Times are means over whole rounds of what exchanges every 8 or 50 steps. Writes results/advice.json and .png, where a run of
-some models or rates replaces only these.
+Two test hosts with one process each train small models by `fit`, on several networks, with each setting in turns. The command runs
+in the same job, and is told how long a step takes on a host that trains alone. Wanted are errors within 25 %, and advice within
+1.10 x of the fastest. Times are medians over rounds of the mean step. Writes results/advice.json and .png, where a run replaces
+only its own cases.
 """
 
 import argparse
+import concurrent.futures
+import contextlib
+import functools
+import io
 import json
+import os
 import pathlib
 import statistics
 import sys
@@ -19,131 +24,137 @@ import time
 import common
 import hosts
 
-RATES_MBIT = {"100 Mbit/s": 100, "1 Gbit/s": 1000, "unshaped": None}
-MODELS = ("dense", "conv")
-SETTINGS = (
-    "",
-    "shard_optimizer=True",
-    "compression='bf16'",
-    "compression='int8'",
-    "compression='powersgd'",
-    "sync=tfdist.sync.LocalSGD(8)",
-    "sync=tfdist.sync.BoundedStaleness(3)",
-    "sync=tfdist.sync.DiLoCo(50)",
-)
-ROWS = 32
-"""Of a batch, on each host."""
+MODELS = {  # the shape of a sample, filters, dense layers, and samples on each host
+    "dense": ((512,), (), (512,) * 10, 32),
+    "conv": ((32, 32, 3), (16, 32, 64, 64), (256,), 32),
+    "wide": ((1024,), (), (1024, 1024), 64),
+    "tapered": ((784,), (), (640, 448, 256), 96),
+    "filters": ((24, 24, 3), (48, 96, 128), (192,), 24),
+}
+SETTINGS = {
+    "default": "",
+    **{name: f"compression={name!r}" for name in ("bf16", "fp16", "int8", "powersgd")},
+    "dgc": "optimizer=tfdist.optimizers.DGC(flush_momentum=True)",
+    "sharded": "shard_optimizer=True",
+    "sharded+int8": "shard_optimizer=True, compression='int8'",
+    "local": "sync=tfdist.sync.LocalSGD(8)",
+    "local+int8": "sync=tfdist.sync.LocalSGD(8), compression='int8'",
+    "stale": "sync=tfdist.sync.BoundedStaleness(3)",
+    "diloco": "sync=tfdist.sync.DiLoCo(50)",
+}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compares the planner's advice with measurements.")
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--models", nargs="*", choices=MODELS, default=MODELS)
-    parser.add_argument("--rates", nargs="*", choices=RATES_MBIT, default=list(RATES_MBIT))
-    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    parser = argparse.ArgumentParser(description="Compares the planner's predictions with measurements.")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=["tapered", "filters"])
+    parser.add_argument("--rates", nargs="+", type=int, default=[300, 2000], help="in Mbit/s; 0 is unshaped")
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
+    parser.add_argument("--worker", type=pathlib.Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
-        work(options.worker, options.rounds)
+        for model in options.models:
+            work(options, model)
         return
-    file = common.RESULTS / "advice.json"
-    found = json.loads(file.read_text())["found"] if file.exists() else {}
-    with hosts.make_lab() as lab:
-        for rate in options.rates:
-            lab.set_rate(RATES_MBIT[rate])
-            for model in options.models:
-                found[f"{model}, {rate}"] = compare(lab, model, options.rounds)
-                report(f"{model}, {rate}", found[f"{model}, {rate}"])
-    path = common.write("advice", {"found": found})
-    panels = {f"{name}: {each['advised'] or 'as it is'}": each["measured_ms"] for name, each in found.items()}
-    common.draw_bars(path, "A step with each setting, and what the planner advises", "ms", panels)
-
-
-def compare(lab: hosts.Lab, model: str, rounds: int) -> dict:
-    """What was measured of each setting, and what the planner says."""
-    environ, start = hosts.environ(lab), ["mpirun", *lab.mpirun_options(1)]
-    file = pathlib.Path(lab.environ()["TMPDIR"]) / f"{model}.keras"
-    worker = [sys.executable, __file__, "--worker", str(file), "--rounds", str(rounds)]
-    measured = common.told(lab.run([*start, *worker], 1200, environ))
-    about = ["--step-s", str(measured["alone_ms"] / 1000), "--spread-s", str(measured["spread_ms"] / 1000), "--slots", "1"]
-    asked = ["tfdist", "plan", str(file), "--advise", "--json", "--devices-per-host", "1", "--max-devices", "2", *about]
-    output = lab.run([*start, *asked], 300, environ)
-    advice = json.loads(output[output.index("{\n") : output.rindex("}") + 1])["advice"]
-    medians_ms = {write: statistics.median(times_ms) for write, times_ms in measured["times_ms"].items()}
-    return {
-        **measured,
-        "measured_ms": {write or "as it is": value for write, value in medians_ms.items()},
-        "predicted_ms": {each["write"] or "as it is": 1000 * each["step_s"] for each in advice["settings"]},
-        "advised": advice["advised"],
-        "ratio": medians_ms[advice["advised"]] / min(medians_ms.values()),
+    os.environ[common.SHAPES] = "[]"  # not needed, and slow to find
+    with concurrent.futures.ThreadPoolExecutor() as pool, hosts.make_lab() as lab:
+        request = pathlib.Path(lab.environ()["TMPDIR"]) / "request.json"
+        start = ["mpirun", *lab.mpirun_options(1), sys.executable, __file__, *sys.argv[1:], "--worker", str(request)]
+        job = pool.submit(lab.run, start, 3600, hosts.environ(lab))
+        while not job.done():
+            time.sleep(0.1)
+            if request.exists():
+                action, *arguments = json.loads(request.read_text())
+                {"set_rate": lab.set_rate, "keep": keep}[action](*arguments)
+                request.unlink()
+        job.result()
+    found = json.loads((common.RESULTS / "advice.json").read_text())["found"]
+    panels = {
+        name: {key: each["predicted_ms"][key] / ms for key, ms in each["measured_ms"].items()} for name, each in found.items()
     }
+    common.draw_bars(common.RESULTS / "advice.png", "Step times of tfdist plan --advise", "predicted / measured", panels)
 
 
-def report(name: str, found: dict) -> None:
-    print(f"{name}: {found['advised'] or 'as it is'}, {found['ratio']:.2f} x the fastest", end="")
-    print(f" (alone {found['alone_ms']:.1f} ms, spread {found['spread_ms']:.1f})")
-    for write, value in found["measured_ms"].items():
-        print(f"    {write:37} {value:8.1f} ms, predicted {found['predicted_ms'][write]:8.1f}", flush=True)
+def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
+    """Stores a case, with all that the planner's prediction depends on."""
+    advice, file = printed["advice"], common.RESULTS / "advice.json"
+    predicted = {name: each for each in advice["settings"] for name in times_ms if SETTINGS[name] == each["write"]}
+    measured_ms = {name: statistics.median(times_ms[name]) for name in predicted}
+    first = min(predicted, key=lambda name: predicted[name]["step_s"])
+    print(f"{case}: {first} is predicted fastest, and takes {measured_ms[first] / min(measured_ms.values()):.2f} x the fastest")
+    for name, ms in measured_ms.items():
+        step, low, high = (1000 * predicted[name][key] for key in ("step_s", "low_s", "high_s"))
+        print(f"    {name:13} {ms:6.1f} ms, predicted {step:6.1f} ({low:.1f} to {high:.1f}), {step / ms - 1:+.0%}", flush=True)
+    result = {"times_ms": times_ms, "measured_ms": measured_ms, "network": printed["network"]}
+    result["predicted_ms"] = {name: 1000 * each["step_s"] for name, each in predicted.items()}
+    result |= {key: advice[key] for key in ("advised", "job", "compressions")}
+    common.write("advice", {"found": (json.loads(file.read_text())["found"] if file.exists() else {}) | {case: result}})
 
 
 # On the hosts ---------------------------------------------------------------------------------------------------------------
 
 
-def work(file: str, rounds: int) -> None:
+def work(options: argparse.Namespace, name: str) -> None:
     import keras
     import numpy as np
     import tensorflow as tf
 
     import tfdist
+    from tfdist.cli.app import app
+    from tfdist.cli.sources import costs
 
-    def build():
-        if "dense" in pathlib.Path(file).name:
-            layers = [keras.Input((512,)), *(keras.layers.Dense(512, "relu") for _ in range(10))]
-        else:
-            sizes = (16, 32, 64, 64)
-            layers = [keras.Input((32, 32, 3)), *(keras.layers.Conv2D(size, 3, 2, "same", activation="relu") for size in sizes)]
-            layers += [keras.layers.Flatten(), keras.layers.Dense(256, "relu")]
-        return keras.Sequential([*layers, keras.layers.Dense(1)])
+    costs.trace_probes = functools.cache(costs.trace_probes)  # traced once for a model, and timed anew for each network
+    (shape, filters, widths, rows), group = MODELS[name], tfdist.HierarchicalStrategy(["CPU:0"]).extended.group
 
-    def steps_ms(model, rows, every=8):
-        """The time of each step from a first exchange to a second one."""
-        x, y = np.ones((rows, *model.input_shape[1:]), "float32"), np.ones((rows, 1), "float32")
-        ends_s = []
-        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter()))
-        data = tf.data.Dataset.from_tensors((x, y)).repeat(2 * every)
-        model.fit(data, verbose=0, callbacks=[note])
-        return 1000 * np.diff(ends_s[every - 1 :])
-
-    def every(write):
-        """After how many steps a setting begins anew."""
-        return 50 if "DiLoCo" in write else 8 if "sync" in write else 4
+    def ask(*request):
+        """Has the process outside the hosts do something, so that one job, traced once, serves all rates."""
+        if group.rank == 0:
+            options.worker.with_suffix(".new").write_text(json.dumps(request))
+            options.worker.with_suffix(".new").rename(options.worker)
+            while options.worker.exists():
+                time.sleep(0.02)
+        group.barrier(lambda: "ask")
 
     def make(write):
-        strategy = tfdist.HierarchicalStrategy(["CPU:0"], **eval(f"dict({write})", {"tfdist": tfdist}))
+        is_dgc = write == SETTINGS["dgc"]
+        strategy = tfdist.HierarchicalStrategy(["CPU:0"], **({} if is_dgc else eval(f"dict({write})", {"tfdist": tfdist})))
         with strategy.scope():
-            model = build()
-            model.compile(keras.optimizers.SGD(1e-6, momentum=0.9), "mse")
-        return model
+            layers = [keras.layers.Conv2D(size, 3, 2, "same", activation="relu") for size in filters]
+            layers += [keras.layers.Flatten(), *(keras.layers.Dense(size, "relu") for size in widths)]
+            model = keras.Sequential([keras.Input(shape), *layers, keras.layers.Dense(1)])
+            dgc = functools.partial(tfdist.optimizers.DGC, rampup=(), flush_momentum=True)
+            model.compile((dgc if is_dgc else keras.optimizers.SGD)(1e-6, momentum=0.9), "mse")
+        x = np.random.default_rng(0).standard_normal((strategy.size * rows, *shape), "float32")
+        # Whole rounds of a sync policy are timed, and stale gradients once their queue is full.
+        skipped, timed = (1, 50) if "DiLoCo" in write else (5, 8) if "Stale" in write else (2, 8)
+        data = tf.data.Dataset.from_tensors((x, np.ones((len(x), 1), "float32"))).repeat(skipped + timed + 1)
+        return model, data, skipped
 
-    alone = tfdist.HierarchicalStrategy(["CPU:0"], communicator="local")
-    together = tfdist.HierarchicalStrategy(["CPU:0"])
-    with alone.scope():
-        local = build()
-        local.compile(keras.optimizers.SGD(1e-6, momentum=0.9), "mse")
-    if together.rank == 0:
-        local.save(file)
-    models = {write: make(write) for write in SETTINGS}
-    times_ms, alone_ms = {write: [] for write in SETTINGS}, []
-    for number in range(rounds + 1):
-        mine_ms = steps_ms(local, ROWS, 16)
-        found_ms = {write: float(steps_ms(model, 2 * ROWS, every(write)).mean()) for write, model in models.items()}
-        if number:  # the first traces the steps
-            alone_ms += mine_ms.tolist()
-            for write, each_ms in found_ms.items():
-                times_ms[write].append(each_ms)
-    everyone_ms = together.extended.group.all_gather_stacked(np.array(alone_ms))
-    if together.rank == 0:
-        about = {"alone_ms": float(everyone_ms.mean()), "spread_ms": float(everyone_ms.std())}
-        common.tell({**about, "times_ms": times_ms})
+    def steps_ms(model, data, skipped):
+        ends_s = []
+        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter()))
+        model.fit(data, verbose=0, callbacks=[note])
+        return 1000 * np.diff(ends_s[skipped - 1 : -1])
+
+    ask("set_rate", None)
+    alone, sides = make("communicator='local'"), {setting: make(SETTINGS[setting]) for setting in options.settings}
+    file = options.worker.with_name(f"{name}.keras")
+    if group.rank == 0:
+        alone[0].save(file)
+    for model, data, _ in (alone, *sides.values()):
+        steps_ms(model, data.take(3), 1)  # traced
+    for rate in options.rates:
+        ask("set_rate", rate or None)
+        times_ms, alone_ms = {setting: [] for setting in sides}, []
+        for _ in range(options.rounds):
+            alone_ms.append(group.all_gather_stacked(steps_ms(*alone)))
+            for setting, side in sides.items():
+                times_ms[setting].append(float(steps_ms(*side).mean()))
+        step_s, spread_s = (str(np.median(each(alone_ms, axis=(1, 2))) / 1000) for each in (np.mean, np.std))
+        about = ["--step-s", step_s, "--spread-s", spread_s, "--slots", "1", "--devices-per-host", "1", "--max-devices", "2"]
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            app(["plan", str(file), "--advise", "--json", *about], standalone_mode=False)
+        ask("keep", f"{name}, {f'{rate} Mbit/s' if rate else 'unshaped'}", times_ms, json.loads(output.getvalue() or "{}"))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
 import json
+import pathlib
+import tempfile
 
 import numpy as np
 import pytest
@@ -70,6 +72,7 @@ def test_advice(files):
     argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
     text = " ".join(run(*argv, "--step-s", 10).output.split())
     assert "Best: the default settings, 1" in text
+    assert "3 ms per exchange is assumed" in text
     assert "Nothing fits into this memory" in " ".join(run(*argv, "--memory-gb", 0.001).output.split())
     printed = json.loads(run(*argv, "--step-s", 0.001, "--devices-per-host", 1, "--json").output)
     assert any(remark.startswith("Best: tfdist.distribute(sync=") for remark in printed["said"])
@@ -185,3 +188,34 @@ def test_encodings_and_wrong_numbers(files, name, number):
     for wrong in ("NaN", "Infinity", "-4"):
         (files / name).write_text(text.replace(number, wrong))
         assert run(*argv).exit_code == 2
+
+
+@pytest.mark.parametrize("wrong", [-1, "1", float("nan"), True, 10**400], ids=lambda value: repr(value)[:5])
+def test_a_wrong_overhead_in_a_saved_network(files, wrong):
+    (files / "network.json").write_text(json.dumps({**NETWORK, "exchange_s": wrong}))
+    result = run("plan", files / "model.json", "--network", files / "network.json")
+    assert result.exit_code == 2
+    assert "exchange_s" in result.output
+
+
+@on_ranks(Layout(2, launcher="mpi"))
+def test_a_job_times_the_codecs_and_saves_its_overhead():
+    import keras
+
+    is_first = create_communicator().control.rank == 0
+    with tempfile.TemporaryDirectory() as folder:
+        model, saved = pathlib.Path(folder, "model.keras"), pathlib.Path(folder, "ours.json")
+        argv = ["plan", model, "--advise", "--max-devices", 2, "--step-s", 0.002, "--gbit-per-s", 0.001, "--slots", 1]
+        model.write_text("no model")
+        assert run(*argv).exit_code == (2 if is_first else 0)  # and no rank is left waiting
+        keras.Sequential([keras.Input((128,)), keras.layers.Dense(256)]).save(model)
+        result = run(*argv, "--save-network", saved, "--json")
+        assert result.exit_code == 0, result.exception
+        if is_first:
+            found = json.loads(result.stdout)["advice"]
+            assert list(found["compressions"]) == ["none", "bf16", "fp16", "int8", "powersgd", "dgc"]
+            assert found["job"]["exchange_s"] == json.loads(saved.read_text())["exchange_s"]
+            text = run(*argv, "--network", saved, "--devices-per-host", 1).output
+            assert "per exchange was measured" in text
+            assert "model.compile(optimizer=tfdist.optimizers.DGC(flush_momentum=True))" in text
+            assert "…" not in text

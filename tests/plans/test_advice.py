@@ -1,10 +1,12 @@
+import math
+
 import pytest
 
-from tfdist.plans.advice import advise, Compression, Job, predict_settings, Setting
+from tfdist.plans.advice import advise, Compression, DGC, Job, predict_settings, sample_shapes, Setting
 from tfdist.plans.cost import Link, Network
 
 COMPRESSIONS = {"bf16": Compression(2, 0.01), "int8": Compression(4, 0.03, 2), "powersgd": Compression(60, 0.2, 1)}
-MODEL = (25_000_000,) * 4  # 100 MB
+MODEL = (33_000_000,) * 3 + (1_000_000,)  # 100 MB; the last bucket is small
 
 
 def network(bytes_per_s):
@@ -18,8 +20,10 @@ def network(bytes_per_s):
         (1.25e8, 0.5, None, "compression='int8'"),
         (1.25e8, 1.0, None, "compression='bf16'"),
         (1.25e7, 5.0, None, "compression='int8'"),
-        (1.25e7, 0.5, None, "compression='powersgd'"),
-        (1.25e7, 0.05, None, "sync=tfdist.sync.DiLoCo(50)"),
+        (1.25e7, 2.0, None, "compression='powersgd'"),
+        (1.25e7, 0.5, 1000e6, "compression='powersgd'"),
+        (1.25e7, 0.5, 600e6, "shard_optimizer=True, compression='bf16'"),
+        (1.25e7, 0.05, None, "sync=tfdist.sync.DiLoCo(50), compression='int8'"),
         (1.25e9, 0.5, 700e6, "one process a host"),
         (1.25e9, 0.5, 300e6, None),
     ],
@@ -33,7 +37,9 @@ def test_recommendation(bytes_per_s, step_s, memory_bytes, taken):
 def test_predictions_by_hand():
     """Two ranks on two hosts: each sends half of the array, twice."""
     wire = Network(Link(0, 1e12), Link(0, 1e8), 1e12)
-    found = {each.write: each for each in predict_settings(Job([10**8], 2, 1, step_s=0.3), wire, {"bf16": Compression(2, 0.1)})}
+    found = {
+        each.write: each for each in predict_settings(Job([10**7] * 10, 2, 1, step_s=0.3), wire, {"bf16": Compression(2, 0.1)})
+    }
     assert found[""].step_s == pytest.approx(0.3 + 1.0 - 0.2, rel=0.01)  # two thirds of a step hide some of it
     assert found["compression='bf16'"].step_s == pytest.approx(0.4 + 0.5 - 0.4 * 2 / 3, rel=0.01)
     assert found["shard_optimizer=True"].step_s == pytest.approx(0.3 + 0.5 - 0.2 + 0.5, rel=0.01)
@@ -65,3 +71,38 @@ def test_one_process_needs_nothing():
 def test_the_default_is_left_where_nothing_is_clearly_faster():
     assert advise([Setting("", 0, 1.01, 0, 0), Setting("a", 0, 1.0, 0, 0)]).write == ""
     assert advise([Setting("", 0, 1.05, 0, 0), Setting("a", 0, 1.0, 0, 0)]).write == "a"
+
+
+def predicted(compressions, **changed):
+    job = Job([9 * 10**7, 10**7], 2, 1, step_s=3.0)._replace(**changed)
+    return {each.write: each for each in predict_settings(job, Network(Link(0, 1e15), Link(0, 1e8), 1e15), compressions)}
+
+
+def test_nothing_hides_packing_copying_and_the_last_bucket():
+    found = predicted({"none": Compression(1, 0.2), "int8": Compression(4, 0.7)}, copy_s=4e-9)
+    assert found[""].step_s == pytest.approx(3 + 0.2 + 0.4 + 0.1)
+    assert (found[""].low_s, found[""].high_s) == pytest.approx((3.1 / 1.15 + 0.6 / 1.5, 3.1 * 1.15 + 0.6 * 1.5))
+    assert found["compression='int8'"].step_s == pytest.approx(3 + 0.7 + 0.1 + 0.025)
+    assert "compression='none'" not in found
+
+
+def test_combinations():
+    found = predicted({**COMPRESSIONS, "dgc": Compression(300, 0.1)})
+    assert found["shard_optimizer=True, compression='int8'"].sent_bytes == 10**8 * (1 / 8 + 1 / 2)  # weights travel whole
+    assert found["sync=tfdist.sync.BoundedStaleness(3), compression='int8'"].sent_bytes == 10**8 / 4
+    assert [write for write in found if "dgc" in write.lower()] == [DGC]
+    assert not any("sync" in write and "powersgd" in write for write in found)
+
+
+def test_dgc_is_a_mild_change_only_from_momentum_sgd():
+    for slots, changes in ((1, 1), (2, 2)):
+        found = predicted({"dgc": Compression(300, 0.001, 1)}, slots=slots, step_s=0.1)
+        assert (found[DGC].changes, found[DGC].memory_bytes) == (changes, 4 * 10**8)
+        assert "flush_momentum=True" in advise(list(found.values())).write
+
+
+@pytest.mark.parametrize("shapes", [[(4096, 4096), (4096,)] * 300, [(10**10,)], [(8, 8)] * 999, [(3, 3, 4096, 4096), ()]])
+def test_a_sample_is_quick_to_time(shapes):
+    sample = sample_shapes(shapes)
+    assert 0 < len(sample) <= 24
+    assert sum(map(math.prod, sample)) <= 1.5 * 2**23

@@ -16,6 +16,7 @@ from tfdist.cli.memory_report import memory_report, read_layers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network, read_network, write_network
 from tfdist.cluster.launch import read_launch
+from tfdist.comm.backends.communicator import create_communicator
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import Job
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
@@ -89,22 +90,32 @@ def plan(
             if not is_given and (unused := [name for name, value in options.items() if value is not None]):
                 raise InvalidArgumentError(f"These options have no effect without {needed}.", options=unused)
         found = read_network(network, gbit_per_s) if network else find_network(gbit_per_s)
-        exchange_s = 0.0
-        if advised and not network:  # a collective, so it comes before the other ranks return
-            from tfdist.cli.sources.costs import measure_exchange  # it starts TensorFlow
+        if advised:
+            from tfdist.cli.sources import costs  # it starts TensorFlow
 
-            exchange_s = measure_exchange(step_s)
+            control = create_communicator("local" if network else "auto").control
+            if control.size > 1:
+                found = found._replace(exchange_s=costs.measure_exchange(step_s))
+        shapes = []
+        try:
+            if memory and not found.rank:
+                layers, caveats = read_layers(model, sequence_length, lora_rank)
+                training = Training(layers, batch_size, num_slots, num_hosts, devices_per_host, fusion_bytes)
+                limits = Limits(memory_gb and memory_gb * 1e9, device_memory_gb and device_memory_gb * 1e9)
+                sections["memory"] = memory_report(training, limits, max_devices, caveats)
+                shapes = [each.shape for each in weights_of(layers) if each.is_trainable]
+            if (not memory or model.endswith(".json")) and not found.rank:
+                shapes = gradient_shapes(model)
+        finally:  # the other ranks must not wait for a model that cannot be read
+            if advised:
+                shapes = json.loads(control.broadcast_bytes(json.dumps(shapes).encode()))
+        sizes_bytes = gradient_bytes(shapes)
+        buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
+        bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
+        job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots)
+        compressions = costs.measure_compressions(shapes, job, control) if advised else {}
         if found.rank:
             return
-        shapes = []
-        if memory:
-            layers, caveats = read_layers(model, sequence_length, lora_rank)
-            training = Training(layers, batch_size, num_slots, num_hosts, devices_per_host, fusion_bytes)
-            limits = Limits(memory_gb and memory_gb * 1e9, device_memory_gb and device_memory_gb * 1e9)
-            sections["memory"] = memory_report(training, limits, max_devices, caveats)
-            shapes = [each.shape for each in weights_of(layers) if each.is_trainable]
-        if not memory or model.endswith(".json"):
-            shapes = gradient_shapes(model)
         if not shapes and not pipeline:
             raise InvalidArgumentError("The model has no trainable weights: unfreeze some before saving it.", model=model)
         if pipeline:
@@ -113,9 +124,6 @@ def plan(
         raise typer.BadParameter(str(error)) from error
     if save_network is not None:
         write_network(found, save_network)
-    sizes_bytes = gradient_bytes(shapes)
-    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
-    bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
     if not (pipeline or memory) or sync or plot:  # for thousands of ranks it takes half a minute
         reduce_s = reports.predict_all_reduce(bucket_bytes, found.network, devices_per_host, max_devices)
         about = f"{model}: {len(sizes_bytes)} gradients, {sum(sizes_bytes) / 1e6:.3g} MB"
@@ -125,8 +133,7 @@ def plan(
     if sync:
         sections["sync"] = reports.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
     if advised:
-        job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots, exchange_s)
-        sections["advice"] = reports.advice(job, shapes, found.network, memory_gb and memory_gb * 1e9)
+        sections["advice"] = reports.advice(job, compressions, found, memory_gb and memory_gb * 1e9)
     if plot is not None:
         reports.draw(reduce_s, model, plot)
     given = {"model": model, "gradient_bytes": sum(sizes_bytes), "devices_per_host": devices_per_host, "hosts": num_hosts}

@@ -1,13 +1,26 @@
 """The reports of `tfdist plan`: each has a table and remarks for people, and numbers for `--json`."""
 
 import pathlib
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rich.table import Column, Table
 
+from tfdist.cli.sources.network import NetworkEstimate
 from tfdist.errors import InvalidArgumentError
-from tfdist.plans.advice import advise, CHANGES, Job, predict_settings, Setting, SYNC_POLICIES
+from tfdist.plans.advice import (
+    advise,
+    CHANGES,
+    Compression,
+    COPY_PASSES,
+    DGC,
+    EXCHANGE_S,
+    Job,
+    predict_settings,
+    Setting,
+    SYNC_POLICIES,
+)
 from tfdist.plans.algorithms import predict_s
 from tfdist.plans.cost import Link, Network
 from tfdist.plans.doubling import doubling_s
@@ -18,9 +31,11 @@ _POLICIES = {"every step": {}, **{write.removeprefix("sync=tfdist.sync."): polic
 Times = dict[int, dict[str, float]]  # seconds, by number of devices and algorithm
 _MAX_SLOWDOWN = 10.0
 _ADVICE = """Predicted. ms: per step. MB sent: per host. GB: per host, without activations.
+likely: if compute and transfer are off by 1.15 x, and overheads by 1.5 x
 gradients: rounded or delayed
 weights: differ from single-process training
-Best is the setting that changes least, among those within 10 % of the fastest."""
+Best is the setting that changes least, among those within 10 % of the fastest.
+Combinations are shown if they are best; --json has all."""
 
 
 class Report(NamedTuple):
@@ -47,6 +62,7 @@ def all_reduce(reduce_s: Times, network: Network, ranks_per_host: int, about: st
     links = f"{_link('inside', network.inside)}; {_link('across', network.across)}"
     caption = f"{links}; adds {network.add_bytes_per_s / 1e6:.0f} MB/s. *: the fastest."
     table = _table(f"{about}; predicted ms", caption, "devices", *(name.replace("_", " ") for name in names))
+    table.pad_edge = False  # or 80 columns cut a name
     for ranks, times_s in reduce_s.items():
         cells = {name: format_ms(time_s) for name, time_s in times_s.items()}
         cells |= {name: f"[bold green]{cells[name]} *[/]" for name in cells if times_s[name] == min(times_s.values())}
@@ -99,24 +115,36 @@ def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s:
     return Report(results, table)
 
 
-def advice(job: Job, shapes: Sequence[Sequence[int]], network: Network, memory_bytes: float | None) -> Report:
-    """Compares all settings for a model whose gradients have these shapes, and recommends one."""
-    from tfdist.cli.sources.costs import measure_compressions  # it starts TensorFlow
+def advice(job: Job, compressions: Mapping[str, Compression], found: NetworkEstimate, memory_bytes: float | None) -> Report:
+    """Compares all settings, and recommends one."""
+    from tfdist.cluster.devices import known_devices  # it starts TensorFlow
 
-    settings = predict_settings(job, network, measure_compressions(shapes, job.ranks_per_host))
+    has_gpus, exchange_s = bool(known_devices("GPU")), EXCHANGE_S if found.exchange_s is None else found.exchange_s
+    job = job._replace(exchange_s=exchange_s, copy_s=0 if has_gpus else COPY_PASSES / found.network.add_bytes_per_s)
+    compressions = {name: each for name, each in compressions.items() if name != "none" or not has_gpus}
+    settings = predict_settings(job, found.network, compressions)
+    safe = [each for each in settings if "fp16" not in each.write]  # bf16 sends as little, and needs no loss scaling
+    best = [advise([each for each in safe if each.changes <= changes], memory_bytes) for changes in range(len(CHANGES))]
+    shown, advised = [each for each in settings if ", " not in each.write or each in best], best[-1]
     step = f"{format_ms(job.step_s)} ms +/- {format_ms(job.spread_s)}"
     title = f"hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, step of one rank: {step}"
-    table = _table(title, _ADVICE, Column("setting", no_wrap=True), "ms", "MB sent", "GB", Column("changes", no_wrap=True))
-    for each in settings:
-        numbers = format_ms(each.step_s), f"{each.sent_bytes / 1e6:.3g}", f"{each.memory_bytes / 1e9:.3g}"
-        table.add_row(each.write or "default", *numbers, CHANGES[each.changes])
-    advised = advise(settings, memory_bytes)
-    results = {"settings": [each._asdict() for each in settings], "advised": advised and advised.write}
-    return Report(results, table, list(_recommend(settings, advised, memory_bytes)))
+    table = _table(title, _ADVICE, Column("setting", no_wrap=True), "ms", "likely", "MB sent", "GB", Column("changes"))
+    table.box, table.pad_edge = None, False
+    for each in shown:
+        times = format_ms(each.step_s), f"{each.low_s / each.step_s - 1:+.0%} {each.high_s / each.step_s - 1:+.0%}"
+        name = re.sub(r"\w+=tfdist\.\w+\.", "", each.write).replace(", ", ",\n  ") or "default"
+        table.add_row(name, *times, f"{each.sent_bytes / 1e6:.3g}", f"{each.memory_bytes / 1e9:.3g}", CHANGES[each.changes])
+    results = {"settings": [each._asdict() for each in settings], "advised": advised and advised.write, "job": job._asdict()}
+    codecs = {"compressions": {name: each._asdict() for name, each in compressions.items()}}
+    basis = "Codecs were timed on this machine's CPUs" + ("; on GPUs they may be far below the range." if has_gpus else ".")
+    basis += f" An overhead of {format_ms(exchange_s)} ms per exchange "
+    basis += "is assumed: run this in a job, without --network, to measure it." if found.exchange_s is None else "was measured."
+    return Report({**results, **codecs}, table, [basis, *_recommend(shown, best, memory_bytes)])
 
 
-def _recommend(settings: Sequence[Setting], advised: Setting | None, memory_bytes: float | None) -> Iterator[str]:
-    """The recommendation, and milder alternatives to it."""
+def _recommend(settings: Sequence[Setting], best: Sequence[Setting | None], memory_bytes: float | None) -> Iterator[str]:
+    """The recommendation, and milder alternatives to it; `best` has the choice for each limit on what may change."""
+    advised = best[-1]
     if advised is None:
         yield "Nothing fits into this memory: use a smaller model, an optimizer with less state, or more hosts."
         return
@@ -125,16 +153,21 @@ def _recommend(settings: Sequence[Setting], advised: Setting | None, memory_byte
         yield f"Too large for {(memory_bytes or 0) / 1e9:g} GB per host: {', '.join(large)}."
     if any("compression" in each.write for each in settings) and not any("powersgd" in each.write for each in settings):
         yield "PowerSGD is left out: it compresses matrices, and a list of sizes has none."
+    if any(each.write == DGC for each in settings):
+        yield "DGC replaces your optimizer by momentum SGD. Its figures hold after its warm-up."
     yield f"Best: {_describe(advised)}."
+    if advised.write and advised.step_s < settings[0].step_s and advised.high_s > settings[0].low_s:
+        yield "Its lead over the default is within the error: time an epoch of each."
     for changes in reversed(range(advised.changes)):
-        milder = advise([each for each in settings if each.changes <= changes], memory_bytes)
+        milder = best[changes]
         if milder is not None and milder.changes == changes:
             yield f"Without changing {CHANGES[changes + 1]}: {_describe(milder)}."
 
 
 def _describe(setting: Setting) -> str:
-    what = f"tfdist.distribute({setting.write})" if "=" in setting.write else setting.write or "the default settings"
-    return f"{what}, {format_ms(setting.step_s)} ms per step"
+    call = "model.compile" if setting.write == DGC else "tfdist.distribute"
+    what = f"{call}({setting.write})" if "=" in setting.write else setting.write or "the default settings"
+    return f"{what}, {format_ms(setting.step_s)} ms per step ({format_ms(setting.low_s)} to {format_ms(setting.high_s)})"
 
 
 def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, network: Network, step_s: float | None) -> Report:

@@ -1,7 +1,9 @@
 """Predicts the step time of each strategy setting, and recommends one."""
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+import functools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from tfdist.plans.algorithms import predict_s
@@ -10,6 +12,17 @@ from tfdist.plans.waiting import mean_step_s
 
 _AS_GOOD = 1.1  # a smaller speed-up is not worth changing the results
 _EQUAL = 1.02  # a smaller difference is within the error of the prediction
+_SAMPLE_TENSORS, _SAMPLE_ELEMENTS = 24, 2**23
+_TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5  # factors, either way: of compute and transfer, and of what an exchange adds to them
+_SCATTER_SHARE = 0.6  # of an elementwise codec's work; the all-gather has the rest
+
+# These two are fitted, to the models "dense", "conv" and "wide" of benchmarks/advice.py.
+EXCHANGE_S = 0.003  # where no job measures it
+COPY_PASSES = 10  # sending and receiving a byte takes the cores as long as adding it this many times
+
+DGC = "optimizer=tfdist.optimizers.DGC(flush_momentum=True)"
+
+Shapes = tuple[tuple[int, ...], ...]
 
 CHANGES = ("nothing", "gradients", "weights")
 """What a setting may alter, mildest first: gradients are rounded or delayed; weights differ from single-process training."""
@@ -32,6 +45,7 @@ class Job(NamedTuple):
     spread_s: float = 0.0  # the standard deviation of that
     slots: int = 2  # values of optimizer state per weight: 2 for Adam, 1 for momentum
     exchange_s: float = 0.0  # overhead of each exchange besides the transfer, which overlaps with nothing
+    copy_s: float = 0.0  # the time that each byte sent takes from computing
 
     @property
     def ranks(self) -> int:
@@ -46,7 +60,7 @@ class Compression(NamedTuple):
     """The measured effect of a compressor on all gradients."""
 
     ratio: float  # how many times fewer bytes are sent
-    compute_s: float  # on a rank
+    compute_s: float  # on a rank, with packing and unpacking
     residuals: int = 0  # arrays of the gradients' size that it stores
     messages: int = 1  # sequential collectives per step
 
@@ -59,6 +73,8 @@ class Setting(NamedTuple):
     step_s: float
     sent_bytes: float  # per host and step
     memory_bytes: float  # per host: weights, gradients, optimizer state and the setting's own state, without activations
+    low_s: float = 0.0  # the likely range of `step_s`
+    high_s: float = math.inf
 
 
 def predict_settings(job: Job, network: Network, compressions: Mapping[str, Compression]) -> list[Setting]:
@@ -66,20 +82,39 @@ def predict_settings(job: Job, network: Network, compressions: Mapping[str, Comp
 
     ```
     default         the slowest rank's compute + the all-reduce that the backward pass does not hide (see `mean_step_s`) + overhead
-    compressed      fewer bytes between hosts, plus the time to encode and decode
-    sharded         half of the all-reduce follows the step: the all-gather of the new weights
+                    packing and copying count as compute, and nothing hides the last bucket
+    compressed      fewer bytes between hosts, plus the time to encode and decode; "none" is the cost of packing alone
+    sharded         half of the all-reduce follows the step: the all-gather of the new weights, never compressed
     sync policy     an all-reduce of all weights every H steps, without overlap
     ```
 
+    Single options come first, then sharding and sync policies with each codec that they accept.
+
     Example:
         >>> wire = Network(inside=Link(1e-5, 1e10), across=Link(1e-4, 1e7), add_bytes_per_s=1e10)
-        >>> found = predict_settings(Job([10**7], hosts=2, ranks_per_host=1, step_s=0.5), wire, {"int8": Compression(4, 0.01)})
+        >>> found = predict_settings(Job([10**6] * 10, 2, ranks_per_host=1, step_s=0.5), wire, {"int8": Compression(4, 0.01)})
         >>> [setting.write for setting in found[:4]]
         ['', 'shard_optimizer=True', "compression='int8'", 'sync=tfdist.sync.LocalSGD(8)']
         >>> advise(found).write
         "compression='int8'"
     """
-    return [*_exact(job, network), *_compressed(job, network, compressions), *_with_sync_policy(job, network)]
+    plain = _exchange(job, network, compressions.get("none", Compression(1, 0)))
+    found = [_replicated(job, "", plain)]
+    if job.ranks_per_host > 1:
+        fewer = job._replace(ranks_per_host=1)
+        found.append(_replicated(fewer, "one process a host", _exchange(fewer, network, plain.codec)))
+    # Only traffic between hosts is compressed.
+    codecs = {name: _exchange(job, network, each) for name, each in compressions.items() if name != "none" and job.hosts > 1}
+    dgc = codecs.pop("dgc", None)
+    found += _sharded(job, "", plain, plain)
+    found += [_replicated(job, f"compression={name!r}", each) for name, each in codecs.items()]
+    if dgc is not None:  # it is momentum SGD, so it does not train as an optimizer with more state does
+        found.append(_replicated(job._replace(slots=1), DGC, dgc, last_share=1)._replace(changes=1 if job.slots <= 1 else 2))
+    found += _with_sync_policy(job, "", plain)
+    for name, each in codecs.items():
+        found += _sharded(job, f", compression={name!r}", each, plain, is_whole=name == "powersgd")
+        found += _with_sync_policy(job, f", compression={name!r}", each) if name != "powersgd" else ()
+    return found
 
 
 def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Setting | None:
@@ -95,46 +130,89 @@ def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Se
     return _within([each for each in good if each.changes == least], _EQUAL)[0]
 
 
+def sample_shapes(shapes: Sequence[Sequence[int]]) -> Shapes:
+    """Gradients that stand for all in a timing: every n-th by size, with huge ones cropped; a small model stays whole.
+
+    Example:
+        >>> sample_shapes([(3, 4), (0,), (10**6, 1024)])
+        ((3, 4), (4096, 1024))
+    """
+
+    def crop(shape: Sequence[int], limit: int = _SAMPLE_ELEMENTS // 2) -> tuple[int, ...]:
+        if math.prod(shape) <= limit:
+            return tuple(shape)
+        columns = min(shape[-1], math.isqrt(limit))
+        return (limit // columns, columns) if len(shape) > 1 else (limit,)
+
+    cropped = [crop(shape) for shape in shapes if math.prod(shape)]
+    stride = math.ceil(max(1, len(cropped) / _SAMPLE_TENSORS, sum(map(math.prod, cropped)) / _SAMPLE_ELEMENTS))
+    by_size = sorted(range(len(cropped)), key=lambda index: -math.prod(cropped[index]))
+    return tuple(cropped[index] for index in sorted(by_size[::stride]))
+
+
 def _within(settings: Sequence[Setting], factor: float) -> list[Setting]:
     fastest_s = min(each.step_s for each in settings)
     return [each for each in settings if each.step_s <= factor * fastest_s]
 
 
-def _exact(job: Job, network: Network) -> Iterator[Setting]:
-    reduce_s, arrays = _all_reduce_s(job, network), 2 + job.slots
-    yield _setting(job, "", 0, _step_s(job, reduce_s), arrays=arrays)
-    if job.ranks_per_host > 1:
-        fewer = job._replace(ranks_per_host=1)
-        yield _setting(fewer, "one process a host", 0, _step_s(fewer, _all_reduce_s(fewer, network)), arrays=arrays)
+class _Exchange(NamedTuple):
+    """The costs of one all-reduce of all gradients."""
+
+    codec: Compression
+    wire_s: float
+    work_s: float  # on the cores that compute
+    sent_bytes: float  # per host
+
+
+def _exchange(job: Job, network: Network, codec: Compression) -> _Exchange:
+    across = Link(network.across.latency_s, network.across.bytes_per_s * codec.ratio)
+    sent_bytes = 2 * job.weight_bytes * (job.hosts - 1) / job.hosts / codec.ratio
+    work_s = codec.compute_s + job.copy_s * sent_bytes if job.ranks > 1 else 0.0
+    return _Exchange(codec, _all_reduce_s(job, dataclasses.replace(network, across=across)), work_s, sent_bytes)
+
+
+def _replicated(job: Job, write: str, each: _Exchange, last_share: float | None = None) -> Setting:
+    return _setting(job, write, each, functools.partial(_overlapped_s, job, each, last_share), job.slots)
+
+
+def _sharded(job: Job, suffix: str, each: _Exchange, plain: _Exchange, *, is_whole: bool = False) -> Iterator[Setting]:
+    """A codec that `is_whole` all-reduces the gradients; the others reduce-scatter them."""
+    share = 1 if is_whole else 0.5
+    work_s = each.work_s + plain.work_s / 2 if is_whole else plain.work_s + _SCATTER_SHARE * (each.work_s - plain.work_s)
+    half = _Exchange(each.codec, share * each.wire_s, work_s, share * each.sent_bytes + plain.sent_bytes / 2)
+
+    def step_s(factor: float) -> float:
+        return _overlapped_s(job, half, None, factor) + plain.wire_s / 2
+
     if job.ranks > 1 and job.slots:
-        step_s = _step_s(job, reduce_s / 2) + reduce_s / 2
-        yield _setting(job, "shard_optimizer=True", 0, step_s, arrays=2 + job.slots / job.ranks)
+        yield _setting(job, f"shard_optimizer=True{suffix}", half, step_s, job.slots / job.ranks)
 
 
-def _compressed(job: Job, network: Network, compressions: Mapping[str, Compression]) -> Iterator[Setting]:
-    """Only traffic between hosts is compressed."""
-    for name, compression in compressions.items() if job.hosts > 1 else ():
-        across = Link(network.across.latency_s, network.across.bytes_per_s * compression.ratio)
-        slower = job._replace(step_s=job.step_s + compression.compute_s, exchange_s=job.exchange_s * compression.messages)
-        step_s = _step_s(slower, _all_reduce_s(job, dataclasses.replace(network, across=across)))
-        arrays = 2 + job.slots + compression.residuals
-        yield _setting(job, f"compression={name!r}", 1, step_s, sent=1 / compression.ratio, arrays=arrays)
+def _with_sync_policy(job: Job, suffix: str, each: _Exchange) -> Iterator[Setting]:
+    def step_s(policy: dict[str, int], factor: float) -> float:
+        every = policy.get("every_steps", 1)
+        work_s = each.work_s + (job.copy_s * job.weight_bytes if every > 1 else 0)  # a round also copies and updates the weights
+        compute_s = job.step_s + factor * work_s / every
+        return mean_step_s(job.ranks, compute_s, job.spread_s, each.wire_s, **policy) + factor * job.exchange_s / every
 
-
-def _with_sync_policy(job: Job, network: Network) -> Iterator[Setting]:
-    reduce_s = _all_reduce_s(job, network)
     for write, (policy, copies) in SYNC_POLICIES.items() if job.ranks > 1 else ():
-        sent = 1 / policy.get("every_steps", 1)
-        yield _setting(job, write, 2, _step_s(job, reduce_s, **policy), sent=sent, arrays=2 + job.slots + copies)
+        setting = _setting(job, write + suffix, each, functools.partial(step_s, policy), job.slots + copies)
+        yield setting._replace(changes=2, sent_bytes=each.sent_bytes / policy.get("every_steps", 1))
 
 
-def _setting(job: Job, write: str, changes: int, step_s: float, *, arrays: float, sent: float = 1.0) -> Setting:
-    sent_bytes = 2 * job.weight_bytes * (job.hosts - 1) / job.hosts
-    return Setting(write, changes, step_s, sent * sent_bytes, arrays * job.weight_bytes * job.ranks_per_host)
+def _setting(job: Job, write: str, each: _Exchange, step_s: Callable[[float], float], state: float) -> Setting:
+    """`step_s` takes a factor for all overheads; `state` counts arrays besides the weights, gradients and residuals."""
+    memory_bytes = (2 + state + each.codec.residuals) * job.weight_bytes * job.ranks_per_host
+    likely_s = step_s(_TIME_ERROR / _OVERHEAD_ERROR) / _TIME_ERROR, step_s(_OVERHEAD_ERROR / _TIME_ERROR) * _TIME_ERROR
+    return Setting(write, int(each.codec.ratio != 1), step_s(1), each.sent_bytes, memory_bytes, *likely_s)
 
 
-def _step_s(job: Job, reduce_s: float, **policy: int) -> float:
-    return mean_step_s(job.ranks, job.step_s, job.spread_s, reduce_s, **policy) + job.exchange_s / policy.get("every_steps", 1)
+def _overlapped_s(job: Job, each: _Exchange, last_share: float | None, factor: float) -> float:
+    """The backward pass hides the transfer, but for its `last_share`: by default that of the last bucket."""
+    last_share = last_share or sum(job.bucket_bytes[-1:]) / max(1, job.weight_bytes)
+    mean_s = functools.partial(mean_step_s, job.ranks, job.step_s + factor * each.work_s, job.spread_s)
+    overhead_s = factor * job.exchange_s * each.codec.messages if job.ranks > 1 else 0.0
+    return max(mean_s(each.wire_s), mean_s(0) + last_share * each.wire_s) + overhead_s
 
 
 def _all_reduce_s(job: Job, network: Network) -> float:

@@ -9,61 +9,126 @@ from functools import partial
 import numpy as np
 import tensorflow as tf
 
+from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.local import LocalBackend
+from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.reducers.base import BucketReducer, Steps
+from tfdist.comm.reducers.hierarchical import HierarchicalReducer
 from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.compression import COMPRESSORS, PowerSGD
-from tfdist.plans.advice import Compression
+from tfdist.optimizers.dgc import DGC
+from tfdist.plans.advice import Compression, Job, sample_shapes, Shapes
+from tfdist.plans.buckets import plan_gradients
 from tfdist.strategy import HierarchicalStrategy
 
-_SAMPLE, _MATRIX, _ROUNDS = 2**21, (2304, 512), 5
+_ELEMENTWISE, _ROUNDS = ("none", "bf16", "fp16", "int8"), 7
 _SIDE, _ELEMENTS, _EXCHANGES = 256, 2**14, 25
 _LONGEST_S = 0.1
 
 
-def measure_compressions(shapes: Sequence[Sequence[int]], ranks_per_host: int) -> dict[str, Compression]:
-    """Times each compressor on a test tensor, and scales that to a rank's share of all gradients."""
-    elements = sum(map(math.prod, shapes))
-    # Each rank compresses its shard of the host's sum; with PowerSGD, whole gradients.
-    found = {name: _measure_elementwise(name, elements / ranks_per_host) for name in ("bf16", "int8")}
-    settings = PowerSGD()
-    matrices = [matrix for matrix in map(settings.matrix_shape, shapes) if matrix]
-    if matrices:
-        compressed = sum(map(math.prod, matrices))
-        sent = elements - compressed + settings.rank * sum(map(sum, matrices))
-        each_s = _median_s(_low_rank_step(settings), tf.random.stateless_normal(_MATRIX, [1, 2])) / math.prod(_MATRIX)
-        found["powersgd"] = Compression(elements / sent, each_s * compressed, residuals=1, messages=2)
+class _Echo(Subgroup):
+    """Ranks that all send what this one sends, in no time."""
+
+    def __init__(self, size: int) -> None:
+        self.size, self.rank = size, 0
+
+    def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return tensor
+
+    reduce_scatter = all_to_all = all_reduce  # only a group of one rank scatters
+
+    def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        return tf.concat([tensor] * self.size, 0)
+
+
+def measure_compressions(shapes: Sequence[Sequence[int]], job: Job, control: ControlPlane) -> dict[str, Compression]:
+    """Times the code that training runs for each codec, without the network, on a sample of the gradients; a collective.
+
+    All ranks run it at once, and the codecs take turns: as in training, they share the cores and find the caches cold.
+    """
+    sample, elements = sample_shapes(shapes), sum(map(math.prod, shapes))
+    if not sample:
+        return {}
+    probes, rounds_s = trace_probes(sample), []
+    for _ in range(_ROUNDS):
+        for probe in probes.values():
+            rounds_s.append(control.all_gather_array(np.array([timeit.timeit(probe, number=1)])).max())
+    medians_s = np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0) * elements / sum(map(math.prod, sample))
+    times_s, found = dict(zip(probes, medians_s.tolist(), strict=True)), {}
+    for name in _ELEMENTWISE:
+        compressor = COMPRESSORS[name]()
+        ratio = 4 * _ELEMENTS / int(tf.size(compressor.encode(tf.ones([1, _ELEMENTS]))))
+        # Each rank packs all gradients, and compresses its shard of the host's sum.
+        compute_s = times_s["none"] + max(0.0, times_s[name] - times_s["none"]) / job.ranks_per_host
+        found[name] = Compression(ratio, compute_s, residuals=int(compressor.keeps_error))
+    settings, dgc = PowerSGD(), DGC()
+    if "powersgd" in probes:
+        saved = sum(math.prod(matrix) - settings.rank * sum(matrix) for matrix in map(settings.matrix_shape, shapes) if matrix)
+        found["powersgd"] = Compression(elements / (elements - saved), times_s["powersgd"], residuals=1, messages=2)
+    if "dgc" in probes:
+        sparse = sum(math.prod(shape) for shape in shapes if _is_sparse(dgc, shape))
+        # An all-gather of every rank's values and indices sends as much as an all-reduce of that many values.
+        sent = elements - sparse + (1 - dgc.sparsity) * sparse * job.ranks
+        found["dgc"] = Compression(elements / sent, max(0.0, times_s["dgc"] - times_s["momentum"]), residuals=1, messages=2)
     return found
 
 
-def _measure_elementwise(name: str, elements: float) -> Compression:
-    compressor, sample = COMPRESSORS[name](), tf.random.stateless_normal([1, _SAMPLE], [1, 2])
-    ratio = 4 * _SAMPLE / int(tf.size(compressor.encode(sample)))
+def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
+    """A step of each codec that applies to these gradients, and of the momentum SGD that DGC replaces."""
+    sizes = [4 * math.prod(shape) for shape in shapes]
+    buckets = plan_gradients(sizes, ["float32"] * len(sizes))
+    reducers: dict[str, BucketReducer] = {
+        name: HierarchicalReducer(_Echo(1), _Echo(2), None if name == "none" else COMPRESSORS[name]()) for name in _ELEMENTWISE
+    }
+    if any(map(PowerSGD().matrix_shape, shapes)):
+        reducers["powersgd"] = LowRankReducer(PowerSGD(), NativeReducer(LocalBackend(), packed=False))
 
-    @tf.function(autograph=False)
-    def round_trip(x: tf.Tensor) -> tf.Tensor:
-        """A rank encodes and decodes twice: for the reduce-scatter, and for the all-gather."""
-        total = compressor.decode(compressor.encode(x), _SAMPLE)
-        return compressor.decode(compressor.encode(total), _SAMPLE)
+    def reduce(reducer: BucketReducer, state: ReducerState, given: list[tf.Tensor]) -> object:
+        return [_run(reducer.steps([[given[index]] for index in each], state.within(str(each)))) for each in buckets]
 
-    each_s = _median_s(round_trip, sample) / _SAMPLE
-    return Compression(ratio, each_s * elements, residuals=int(compressor.keeps_error))
+    def sparsify(given: list[tf.Tensor]) -> None:
+        dgc.apply_gradients(zip(given, weights, strict=True))
+
+    def momentum(given: list[tf.Tensor]) -> None:
+        for gradient, weight, velocity in zip(given, weights, velocities, strict=True):
+            weight.assign_add(velocity.assign(0.9 * velocity - 0.1 * gradient))
+
+    with tf.device("CPU:0"):
+        gradients = [tf.random.stateless_normal(shape, [1, 2]) for shape in shapes]
+        probes = {name: _traced(partial(reduce, reducer, ReducerState()), gradients) for name, reducer in reducers.items()}
+        dgc = DGC(rampup=(), flush_momentum=True)
+        if matrices := [each for each in gradients if _is_sparse(dgc, each.shape)]:
+            weights, velocities = ([tf.Variable(tf.zeros_like(each)) for each in matrices] for _ in range(2))
+            dgc.build(weights)
+            probes["dgc"] = _traced(sparsify, matrices)
+            probes["momentum"] = _traced(momentum, matrices)
+    return probes
 
 
-def _low_rank_step(settings: PowerSGD) -> Callable[[tf.Tensor], object]:
-    """A PowerSGD step for one matrix, in a job of one rank."""
-    low_rank, state = LowRankReducer(settings, NativeReducer(LocalBackend(), packed=False)), ReducerState()
+def _is_sparse(dgc: DGC, shape: Sequence[int]) -> bool:
+    return len(shape) > 1 and math.prod(shape) >= dgc.dense_below
 
-    def step(x: tf.Tensor) -> object:
-        steps, answer = low_rank.steps([[x]], state), None
-        try:
-            while True:
-                answer = steps.send(answer).send("advice")
-        except StopIteration as end:
-            return end.value
 
-    return tf.function(step, autograph=False)
+def _run(steps: Steps) -> object:
+    answer = None
+    try:
+        while True:
+            answer = steps.send(answer).send("advice")
+    except StopIteration as end:
+        return end.value
+
+
+def _traced(step: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]) -> Callable[[], object]:
+    function = tf.function(lambda given: step(given), autograph=False).get_concrete_function(gradients)
+
+    def probe() -> object:
+        with tf.device("CPU:0"):
+            return step, function(gradients)  # `step` owns the variables, which a concrete function does not keep alive
+
+    probe()
+    return probe
 
 
 def measure_exchange(step_s: float) -> float:
@@ -72,8 +137,6 @@ def measure_exchange(step_s: float) -> float:
     Most of it is not transfer time: sending and receiving wait for a free core. Steps longer than 0.1 s are shortened to that.
     """
     strategy = HierarchicalStrategy(["CPU:0"])
-    if strategy.topology.size == 1:
-        return 0.0
     matrix = tf.random.stateless_normal([_SIDE, _SIDE], [1, 2])
 
     def compute(times: tf.Tensor) -> tf.Tensor:
@@ -95,8 +158,3 @@ def measure_exchange(step_s: float) -> float:
     # A rank that is faster than the others waits for them, which is no cost of the exchange.
     mean_s = strategy.extended.group.all_gather_stacked(np.array(with_reduce_s - without_s)).mean()
     return max(0.0, float(mean_s))
-
-
-def _median_s(step: Callable[[tf.Tensor], object], values: tf.Tensor) -> float:
-    step(values)  # traced
-    return statistics.median(timeit.repeat(partial(step, values), number=1, repeat=_ROUNDS))

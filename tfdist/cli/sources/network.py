@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import pathlib
+import sys
 from typing import NamedTuple
 
 from tfdist.cli.text import decode
@@ -22,6 +23,7 @@ class NetworkEstimate(NamedTuple):
     network: Network
     remark: str
     rank: int
+    exchange_s: float | None = None  # see `Job`; only `--advise` in a job measures it
 
 
 def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> NetworkEstimate:
@@ -32,21 +34,24 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
         values = json.loads(decode(path.read_bytes()))
     except ValueError as error:
         raise InvalidArgumentError(f"--network takes a JSON file from --save-network ({error}).", network=str(path)) from error
-    remark = values.pop("remark", "") if isinstance(values, dict) else ""
+    remark, exchange_s = (values.pop("remark", ""), values.pop("exchange_s", None)) if isinstance(values, dict) else ("", None)
+    if exchange_s is not None and not (type(exchange_s) in (int, float) and 0 <= exchange_s <= sys.float_info.max):
+        raise InvalidArgumentError(f"{path}: exchange_s must be a finite number of seconds, 0 or more.", exchange_s=exchange_s)
     try:
         network = Network.from_dict(values)
     except InvalidArgumentError as error:
         raise InvalidArgumentError(f"{path}: {error}") from error
     if gbit_per_s is None:
-        return NetworkEstimate(network, remark, 0)
+        return NetworkEstimate(network, remark, 0, exchange_s)
     across = dataclasses.replace(network.across, bytes_per_s=gbit_per_s * 1e9 / 8)
-    return NetworkEstimate(dataclasses.replace(network, across=across), "", 0)
+    return NetworkEstimate(dataclasses.replace(network, across=across), "", 0, exchange_s)
 
 
 def write_network(found: NetworkEstimate, path: pathlib.Path) -> None:
     """Writes the constants and their remark as JSON."""
     remark = {"remark": found.remark} if found.remark else {}
-    path.write_text(json.dumps(found.network.to_dict() | remark, indent=1) + "\n")
+    exchange = {} if found.exchange_s is None else {"exchange_s": found.exchange_s}
+    path.write_text(json.dumps(found.network.to_dict() | remark | exchange, indent=1) + "\n")
 
 
 def find_network(gbit_per_s: float | None) -> NetworkEstimate:
