@@ -4,7 +4,7 @@
     python examples/ablations.py --tasks text --methods LARS --seeds 1
 
 Each method is trained beside itself without the part that its paper adds. Prints mean and spread of the test accuracy, and what is
-lost. Writes ablations.json, which keeps the methods of earlier runs, and ablations.png.
+lost. Writes ablations.json, which keeps the results of earlier runs, and ablations.png.
 """
 
 import argparse
@@ -46,12 +46,14 @@ def main() -> None:
     for name in options.tasks:
         task = TASKS[name]()
         for method in options.methods:
-            accuracies = {variant: [] for variant in METHODS[method]}
+            accuracies = {variant: [] for variant in METHODS[method] if not options.variants or variant in options.variants}
+            if not accuracies:
+                continue
             for seed, variant in itertools.product(range(options.seeds), accuracies):
                 keras.utils.set_random_seed(seed)
                 accuracies[variant].append(100 * METHODS[method][variant](task).evaluate(*task.test, batch_size=1000, verbose=0)[1])
                 print(f"{name:7} {method:10} seed {seed}  {variant:32} {accuracies[variant][-1]:.2f} %", flush=True)
-            found.setdefault(name, {})[method] = accuracies
+            found.setdefault(name, {}).setdefault(method, {}).update(accuracies)
             path.write_text(json.dumps(found, indent=1) + "\n")
     report(found, options.out)
 
@@ -60,6 +62,8 @@ def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Trains with five methods, and without what each of them adds.")
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=list(METHODS))
+    variants = [variant for method in METHODS.values() for variant in method]
+    parser.add_argument("--variants", nargs="+", choices=variants, metavar="NAME", help="only these rows of the methods")
     parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the results")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--stages", type=int, choices=[2, 4, 8], default=4, help="of the pipeline, for SpecTrain")
@@ -95,10 +99,11 @@ def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
     return model
 
 
-def staged(task: Task, schedule: str) -> Any:
+def staged(task: Task, schedule: str, *, splits: bool = False) -> Any:
     """Trains a deeper model as a pipeline, with one stage per device."""
     stages = len(tf.config.list_logical_devices("CPU"))
-    model = PipelineModel(network(task, LAYERS - 1, width=128), None, schedule, 1, balance=[LAYERS // stages] * stages)
+    layers, balance = network(task, LAYERS - 1, width=128), [LAYERS // stages] * stages
+    model = PipelineModel(layers, None, schedule, 1, balance=balance, async_microbatches=stages if splits else 1)
     return annealed(task, momentum(0.01), BATCH // 2, model=model)
 
 
@@ -124,9 +129,10 @@ METHODS = {
         "one rate for all layers": lambda task: annealed(task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)),
     },
     "DGC": {
+        "DGC, flushed momentum": lambda task: annealed(task, dgc(flush_momentum=True), BATCH),
         "DGC": lambda task: annealed(task, dgc(), BATCH),
         "what is not sent is forgotten": lambda task: annealed(task, dgc(), BATCH, DropResiduals()),
-        "without momentum correction": lambda task: annealed(task, dgc(momentum_correction=False), BATCH),
+        "without correction and masking": lambda task: annealed(task, dgc(momentum_correction=False), BATCH),
         "momentum SGD, all is sent": lambda task: annealed(task, momentum(0.03), BATCH),
     },
     "batch ramp": {
@@ -135,6 +141,7 @@ METHODS = {
     },
     "SpecTrain": {
         "predicted weights": lambda task: staged(task, "spectrain"),
+        "predicted weights, micro-batches": lambda task: staged(task, "spectrain", splits=True),
         "stale weights": lambda task: staged(task, "stale"),
         "synchronous": lambda task: staged(task, "gpipe"),
     },

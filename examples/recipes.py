@@ -86,9 +86,10 @@ RECIPES = {
     },
     "dgc": {
         "dense momentum SGD": lambda: annealed(momentum(0.05)),
+        "DGC, flushed momentum": lambda: annealed(DGC(**SPARSE, flush_momentum=True)),
         "DGC": lambda: annealed(DGC(**SPARSE)),
         "DGC without masking": lambda: annealed(DGC(**SPARSE, momentum_masking=False)),
-        "DGC without momentum correction": lambda: annealed(DGC(**SPARSE, momentum_correction=False)),
+        "DGC without correction and masking": lambda: annealed(DGC(**SPARSE, momentum_correction=False)),
     },
 }
 

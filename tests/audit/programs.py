@@ -70,6 +70,11 @@ PROGRAMS = {
         is_lossy=True,
         waits=(1, 2),
     ),
+    "recipe": Program(
+        optimizer=lambda: tfdist.optimizers.DGC(0.05, sparsity=0.9, rampup=(), flush_momentum=True, trust_coefficient=0.1),
+        tolerance=1e-3,
+        is_lossy=True,
+    ),
     "lars": Program(optimizer=lambda: tfdist.optimizers.LARS(1.0)),
     "sharding": Program(lambda: {"shard_optimizer": True}),
     "embedding": Program(has_embedding=True, waits=(0, 2)),

@@ -14,7 +14,7 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of
 from tfdist.errors import InvalidArgumentError, UnsupportedError
-from tfdist.optimizers import DGC, dgc
+from tfdist.optimizers import DGC, residuals
 
 SHAPE = (20, 30)
 
@@ -137,8 +137,8 @@ def test_non_finite_values_leave_no_residual():
 
 
 def test_the_sample_moves_with_the_steps(monkeypatch):
-    offsets, plain = [], dgc.select
-    monkeypatch.setattr(dgc, "select", lambda *arguments: offsets.append(int(arguments[-1])) or plain(*arguments))
+    offsets, plain = [], residuals.select
+    monkeypatch.setattr(residuals, "select", lambda *arguments: offsets.append(int(arguments[-1])) or plain(*arguments))
     w, optimizer = tf.Variable(tf.zeros(SHAPE)), make()
     for gradient in gradients_of(7, 3):
         apply(optimizer, [gradient], [w])
@@ -190,6 +190,12 @@ def test_clipping(kwargs, norm):
         {"clipnorm": 1.0, "global_clipnorm": 1.0},
         {"clipvalue": 1.0},
         {"learning_rate": 1},
+        {"flush_momentum": True, "momentum_masking": False},
+        {"flush_momentum": True, "momentum_correction": False},
+        {"trust_coefficient": 0.0},
+        {"trust_coefficient": 0.1, "momentum_correction": False},
+        {"exclude_from_layer_adaptation": ["bias"]},
+        {"weight_decay_multipliers": {"bias": 0.0}},
     ],
 )
 def test_wrong_arguments(arguments):

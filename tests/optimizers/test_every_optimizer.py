@@ -47,6 +47,8 @@ OPTIMIZERS = {
         weight_decay=1e-3,
         use_ema=True,
     ),
+    "DGC, flushed": lambda: DGC(0.05, sparsity=0.5, rampup=(), dense_below=10, flush_momentum=True),
+    "DGC with LARS": lambda: DGC(0.05, 0.9, False, 0.5, (0.0,), 2, dense_below=10, trust_coefficient=0.1, weight_decay=0.01),
     "DGC without correction": lambda: DGC(0.05, sparsity=0.5, rampup=(), dense_below=10, momentum_correction=False),
     "RMSpropToSGD": lambda: RMSpropToSGD(0.1, 0.8, 1e-3, 0.9, 1e-6),
     "Blend": lambda: Blend(sgd(), keras.optimizers.Adam(0.01)),

@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import logging
 from collections.abc import Mapping, MutableMapping, Sequence
+from typing import cast
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import first_copy, unwrap
+from tfdist._compat.variables import unwrap, variable_path
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.optimizer import LocalOptimizer
+from tfdist.optimizers.dgc_step import LarsStep, Layer, MomentumStep
 from tfdist.optimizers.global_clip import clip
-from tfdist.optimizers.selection import all_gather_padded, join, select, select_padded, split, to_wire
+from tfdist.optimizers.layer_adaptation import LayerAdaptation, refuse_exclusion
 from tfdist.state.placement import PARTIAL, placement_of, set_placement
 from tfdist.step.runner import runner_of
-from tfdist.xla.scopes import Outside, outside_xla
 
 _log = logging.getLogger(__name__)
-_WIRE = {"float32": tf.float32, "float16": tf.float16}
 _SETTINGS = ("momentum", "nesterov", "sparsity", "rampup_steps", "dense_below", "values", "momentum_correction", "momentum_masking")
 _KEY = "rank_and_size"
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
-class DGC(LocalOptimizer):
+class DGC(LayerAdaptation, LocalOptimizer):
     """Deep gradient compression: momentum SGD that sends the largest elements of the gradient now, and the others later.
 
     ```
@@ -49,6 +48,19 @@ class DGC(LocalOptimizer):
     more, values and indices would be larger than the gradient, so `v` is all-reduced densely. Use it on slow networks; a single
     process sends nothing, but computes the same rule.
 
+    That rule, the paper's, loses accuracy in short runs: masking discards what `u` would have added in later steps, and an element
+    that waits meets a lower learning rate. `flush_momentum=True` avoids both with the same traffic, and is recommended:
+
+    ```
+    u = m * u + g;   v = v + gamma * u
+    send v[S] + gamma * u[S] * m / (1 - m);   v[S] = 0;   u[S] = 0          Nesterov: m^2 / (1 - m)
+    w = w - sum over ranks of what was sent
+    ```
+
+    With a `trust_coefficient`, each rank multiplies `g` by `gamma` and the trust ratio of `LARS`, which all ranks share. The norm
+    of the summed gradient is exact in one process and for whatever is all-reduced densely, so with `sparsity=0` this is `LARS`.
+    Otherwise it is estimated from a count sketch of 127 numbers a variable. Weight decay is never delayed.
+
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
         momentum: m, in [0, 1). Defaults to 0.9.
@@ -63,12 +75,17 @@ class DGC(LocalOptimizer):
         momentum_correction: `False` is an ablation: `v` sums plain gradients, and momentum follows the sum. Defaults to `True`.
         momentum_masking: `False` is an ablation: `u` is never set to 0. Defaults to `True`.
         name: The optimizer's name. Defaults to `"DGC"`.
+        flush_momentum: Whether an element's remaining momentum is sent with it. Defaults to `False`, the paper's rule.
+        trust_coefficient: eta of `LARS`, above 0. Defaults to `None`: momentum SGD.
+        epsilon: See `LARS`. Defaults to 1e-9.
+        exclude_from_layer_adaptation: See `LARS`. Defaults to `None`.
+        weight_decay_multipliers: See `LARS`. Defaults to `None`.
         **kwargs: Arguments of every Keras optimizer: `weight_decay`, `use_ema`, `ema_momentum`, `ema_overwrite_frequency`; with
             Keras 3 also `loss_scale_factor` and `gradient_accumulation_steps`. Weight decay is Keras's: dense, and equal on all
-            ranks.
+            ranks. With a `trust_coefficient` it is that of `LARS`, and defaults to 1e-4.
 
     Raises:
-        InvalidArgumentError: If an argument is out of range.
+        InvalidArgumentError: If an argument is out of range, or contradicts another.
 
     Example:
         >>> w = tf.Variable(tf.zeros([2, 2]))
@@ -82,7 +99,7 @@ class DGC(LocalOptimizer):
         Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in the authors' code, the threshold is estimated
         from a sample, and if more than 1.3 times the target passes it, only the largest elements are sent. If fewer pass, the
         threshold is not adjusted: the others are sent later. `gamma` is applied after the sum, so a change of it takes effect at
-        once, unlike in Keras's SGD with momentum.
+        once, unlike in Keras's SGD with momentum. `flush_momentum` and `trust_coefficient` are not from the paper.
     """
 
     def __init__(
@@ -100,6 +117,12 @@ class DGC(LocalOptimizer):
         momentum_correction: bool = True,
         momentum_masking: bool = True,
         name: str = "DGC",
+        *,
+        flush_momentum: bool = False,
+        trust_coefficient: float | None = None,
+        epsilon: float = 1e-9,
+        exclude_from_layer_adaptation: Sequence[str] | None = None,
+        weight_decay_multipliers: Mapping[str, float] | None = None,
         **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
@@ -118,21 +141,58 @@ class DGC(LocalOptimizer):
         for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
             if norm is not None:
                 check_number(argument, norm, lambda n: n > 0, "a number above 0")
-        check_known("values", values, _WIRE)
+        check_known("values", values, ("float32", "float16"))
+        has_lars = trust_coefficient is not None
+        if flush_momentum and not (momentum_correction and momentum_masking):
+            raise InvalidArgumentError(
+                "`flush_momentum` sends the momentum that masking removes: leave `momentum_correction` and `momentum_masking` on.",
+                flush_momentum=flush_momentum,
+                momentum_correction=momentum_correction,
+                momentum_masking=momentum_masking,
+            )
+        if has_lars and not momentum_correction:
+            message = "LARS scales gradients before they enter the momentum: leave `momentum_correction` on."
+            raise InvalidArgumentError(message, trust_coefficient=trust_coefficient, momentum_correction=momentum_correction)
+        if not has_lars and (exclude_from_layer_adaptation or weight_decay_multipliers):
+            raise InvalidArgumentError(
+                "These are settings of LARS: give a `trust_coefficient` too.",
+                exclude_from_layer_adaptation=exclude_from_layer_adaptation,
+                weight_decay_multipliers=weight_decay_multipliers,
+            )
+        decay = cast("float | None", kwargs.pop("weight_decay", 1e-4)) if has_lars else None
         super().__init__(learning_rate, name, **kwargs)
         self.momentum, self.nesterov = momentum, nesterov
         self.sparsity, self.rampup, self.rampup_steps = sparsity, tuple(rampup), rampup_steps
         self.dense_below, self.values = dense_below, values
         self.momentum_correction, self.momentum_masking = momentum_correction, momentum_masking
-        self._norms = (clipnorm, global_clipnorm)
+        self.flush_momentum, self._norms = flush_momentum, (clipnorm, global_clipnorm)
+        decay = 0.0 if decay is None or self.has_decoupled_decay else decay
+        self._set_adaptation(decay, trust_coefficient, epsilon, exclude_from_layer_adaptation, weight_decay_multipliers)
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
         self._is_sparse = [len(v.shape) > 1 and v.shape.num_elements() >= self.dense_below for v in map(unwrap, variables)]
-        self.add_slots(variables, "velocity", flat=True)
+        self._rules = [self._rule(variable_path(variable)) for variable in variables]
+        # Each rule's state has other units. It starts with another shape, so that loading that of another rule is refused.
+        if self.trust_coefficient:
+            self.add_slots(variables, "shared_velocity")
+        elif self.flush_momentum:
+            self.add_number(1, "flushes_momentum")
+        self.add_slots(variables, "velocity", flat=True, only=self._is_sparse if self.trust_coefficient else None)
         sparse = [v for v, is_sparse in zip(variables, self._is_sparse, strict=True) if is_sparse]
         self.add_slots(variables, "residual", flat=True, only=self._is_sparse)
         for name in ("residual", "velocity") if self.momentum_correction else ("residual",):
             set_placement([self.slot(name, v) for v in sparse], PARTIAL)
+
+    def velocities(self) -> list[tf.Variable]:
+        """The velocities that contain past learning rates, as with LARS; callbacks rescale them when the rate changes."""
+        return [*self.slots("velocity"), *self.slots("shared_velocity")] if self.trust_coefficient else []
+
+    def exclude_from_weight_decay(
+        self, var_list: Sequence[tf.Variable] | None = None, var_names: Sequence[str] | None = None
+    ) -> None:
+        if self.trust_coefficient:
+            refuse_exclusion(var_names)
+        super().exclude_from_weight_decay(var_list, var_names)
 
     def step(
         self,
@@ -142,26 +202,26 @@ class DGC(LocalOptimizer):
         learning_rate: tf.Tensor,
     ) -> None:
         runner = runner_of(distribution)
+        ranks = (runner.stage or runner.group).size
         # The sum of N independent gradients has sqrt(N) times the norm of one.
-        norms = [None if norm is None else norm / runner.group.size**0.5 for norm in self._norms]
+        norms = [None if norm is None else norm / ranks**0.5 for norm in self._norms]
         local = clip(runner.context.sum_on_devices(gradients), *norms)
-        pairs = list(zip(local, variables, strict=True))
-        sparse = [(g, v) for g, v in pairs if self._is_sparse[self.index_of(v)]]
-        dense = [(g, v) for g, v in pairs if not self._is_sparse[self.index_of(v)]]
-        rate = tf.cast(learning_rate, tf.float32)
-        for gradient, variable in sparse:
-            self._accumulate(gradient, variable)
-        for total, (_, variable) in zip(runner.exchange_dense([g for g, _ in dense]), dense, strict=True):
-            self._update_dense(distribution, variable, total, rate, with_momentum=True)
-        if sparse:
-            with outside_xla(Outside.DYNAMIC):  # the number of selected elements varies
-                self._exchange(distribution, [v for _, v in sparse], rate)
+        dense: list[Layer] = []
+        sparse: list[Layer] = []
+        for variable, given, gradient in zip(variables, gradients, local, strict=True):
+            index = self.index_of(variable)
+            is_embedding = isinstance(distribution.experimental_local_results(given)[0], tf.IndexedSlices)
+            is_adapted, decay = (False, 0.0) if is_embedding else self._rules[index]  # as in `LARS`
+            (sparse if self._is_sparse[index] else dense).append(Layer(variable, gradient, is_adapted, decay))
+        rule = LarsStep if self.trust_coefficient else MomentumStep
+        rule(self, distribution, tf.cast(learning_rate, tf.float32), ranks).run(dense, sparse)
 
     def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms
         settings = {name: getattr(self, name) for name in _SETTINGS}
         others = {"rampup": list(self.rampup), "clipnorm": clipnorm, "global_clipnorm": global_clipnorm}
-        return {**super().get_config(), **settings, **others}
+        lars = self._adaptation_config() if self.trust_coefficient else {}
+        return {**super().get_config(), **settings, **others, "flush_momentum": self.flush_momentum, **lars}
 
     # With one file per rank and an unchanged number of ranks, training resumes exactly. With one file for all ranks, the
     # residuals of the other ranks are dropped, but none is counted twice.
@@ -186,108 +246,3 @@ class DGC(LocalOptimizer):
             for variable in map(unwrap, self._variables):
                 if placement_of(variable) is PARTIAL:
                     variable.assign(tf.zeros_like(variable))
-
-    def _accumulate(self, gradient: tf.Tensor, variable: tf.Variable) -> None:
-        """Adds a gradient to the residual, in one pass over the data."""
-        residual = first_copy(self.slot("residual", variable))
-        if not self.momentum_correction:
-            residual.assign_add(tf.reshape(gradient, [-1]))
-            return
-        # v = v + u, as a momentum SGD step with a rate of -1.
-        tf.raw_ops.ResourceApplyMomentum(
-            var=residual.handle,
-            accum=first_copy(self.slot("velocity", variable)).handle,
-            lr=tf.constant(-1.0, residual.dtype),
-            grad=tf.reshape(tf.cast(gradient, residual.dtype), [-1]),
-            momentum=tf.constant(self.momentum, residual.dtype),
-            use_nesterov=self.nesterov,
-        )
-
-    def _exchange(self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor) -> None:
-        stages = [*self.rampup, self.sparsity]
-        # The values and indices of all ranks would be larger than the dense gradient.
-        is_dense = [(1 - sparsity) * group_of(distribution).size >= 1 for sparsity in stages]
-        steps = self.iterations_now() if self.rampup else 0
-        with tf.device("CPU:0"):  # the stage decides on shapes
-            stage = tf.minimum(tf.cast(steps, tf.int32) // self.rampup_steps, len(stages) - 1)
-            density, is_dense_now = 1.0 - tf.gather(stages, stage), tf.gather(is_dense, stage)
-        send_dense = functools.partial(self._send_dense, distribution, variables, rate)
-        send_sparse = functools.partial(self._send_sparse, distribution, variables, rate, density)
-        if len(set(is_dense)) == 1:
-            (send_dense if is_dense[0] else send_sparse)()
-        else:
-            tf.cond(is_dense_now, send_dense, send_sparse)
-
-    def _send_dense(self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor) -> None:
-        residuals = [first_copy(self.slot("residual", variable)) for variable in variables]
-        totals = runner_of(distribution).exchange_dense([residual.read_value() for residual in residuals])
-        for total, residual, variable in zip(totals, residuals, variables, strict=True):
-            residual.assign(tf.zeros_like(residual))
-            self._update_dense(distribution, variable, total, rate, with_momentum=not self.momentum_correction)
-
-    def _send_sparse(
-        self, distribution: tf.distribute.Strategy, variables: list[tf.Variable], rate: tf.Tensor, density: tf.Tensor
-    ) -> None:
-        def subtract(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
-            sizes = np.array(weights.shape, np.int64)  # `tf.unravel_index` has no GPU kernel
-            coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
-            weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
-
-        runner, steps = runner_of(distribution), self.iterations_now()
-        if runner.group.device:
-            with tf.device(runner.group.device):
-                selected = [self._take_padded(variable, density, tf.cast(steps, tf.int64)) for variable in variables]
-                received = all_gather_padded(selected, runner.exchange_sparse)
-        else:
-            selected = [self._take_largest(variable, density, tf.cast(steps, tf.int32)) for variable in variables]
-            lengths = [unwrap(variable).shape.num_elements() for variable in variables]
-            received = split(runner.exchange_sparse(join(selected, lengths)), _WIRE[self.values], lengths)
-        for (indices, values), variable in zip(received, variables, strict=True):
-            if self.momentum_correction:
-                (change,) = group_of(distribution).mirror([tf.cast(rate, values.dtype) * values], [unwrap(variable)])
-                distribution.extended.update(unwrap(variable), subtract, args=(indices, change), group=False)
-            else:
-                total = tf.scatter_nd(indices[:, None], values, [unwrap(variable).shape.num_elements()])
-                self._update_dense(distribution, variable, total, rate, with_momentum=True)
-
-    def _take_largest(self, variable: tf.Variable, density: tf.Tensor, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        """Removes the elements to send from a variable's residual, and returns their indices and values."""
-        residual = first_copy(self.slot("residual", variable))
-        indices = select(residual.read_value(), density, self.sparsity, offset)
-        exact = tf.gather(residual, indices)
-        values = to_wire(exact, _WIRE[self.values])
-        error = exact - tf.cast(values, exact.dtype)
-        # Values that are not finite leave no residual.
-        residual.scatter_update(tf.IndexedSlices(tf.where(tf.math.is_finite(error), error, 0.0), indices))
-        if self.momentum_correction and self.momentum_masking:
-            velocity = first_copy(self.slot("velocity", variable))
-            velocity.scatter_update(tf.IndexedSlices(tf.zeros_like(exact), indices))
-        return indices, values
-
-    def _take_padded(self, variable: tf.Variable, density: tf.Tensor, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        """The same, padded with zeros to a length that all ranks know."""
-        residual, velocity = (first_copy(self.slot(name, variable)) for name in ("residual", "velocity"))
-        indices, is_sent = select_padded(residual.read_value(), density, self.sparsity, offset)
-        exact = tf.gather(residual, indices)
-        zeros = tf.zeros_like(exact)
-        values = to_wire(tf.where(is_sent, exact, zeros), _WIRE[self.values])
-        error = exact - tf.cast(values, exact.dtype)
-        residual.scatter_update(tf.IndexedSlices(tf.where(tf.math.is_finite(error) | ~is_sent, error, zeros), indices))
-        if self.momentum_correction and self.momentum_masking:
-            velocity.scatter_update(tf.IndexedSlices(tf.where(is_sent, zeros, tf.gather(velocity, indices)), indices))
-        return indices, values
-
-    def _update_dense(
-        self, distribution: tf.distribute.Strategy, variable: tf.Variable, total: tf.Tensor, rate: tf.Tensor, *, with_momentum: bool
-    ) -> None:
-        velocity, (total,) = self.slot("velocity", variable), group_of(distribution).mirror([total], [unwrap(variable)])
-
-        def update(weights: tf.Variable, velocity: tf.Variable, total: tf.Tensor) -> None:
-            total = tf.reshape(total, weights.shape)
-            if with_momentum:
-                accumulated = tf.reshape(velocity, weights.shape) * self.momentum + total
-                velocity.assign(tf.reshape(accumulated, [-1]))
-                total = total + self.momentum * accumulated if self.nesterov else accumulated
-            weights.assign_sub(tf.cast(rate, weights.dtype) * tf.cast(total, weights.dtype))
-
-        distribution.extended.update(unwrap(variable), update, args=(velocity, total), group=False)

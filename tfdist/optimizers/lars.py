@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import tensorflow as tf
 
@@ -11,16 +10,12 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, variable_path
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
-from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.optimizers.optimizer import Optimizer
-
-# Biases and normalization parameters: small variables whose norms say nothing about a layer.
-_DEFAULT_EXCLUDED = (r"(^|/|_)(bias|gamma|beta|scale)$",)
-_SETTINGS = ("momentum", "trust_coefficient", "epsilon", "nesterov")
+from tfdist.optimizers.layer_adaptation import LayerAdaptation, refuse_exclusion
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
-class LARS(Optimizer):
+class LARS(LayerAdaptation, Optimizer):
     """Layer-wise adaptive rate scaling: momentum SGD whose update of each layer is proportional to the norm of its weights.
 
     ```
@@ -79,22 +74,10 @@ class LARS(Optimizer):
         **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
-        check_number("weight_decay", weight_decay, lambda d: d >= 0, "a number of 0 or more")
-        check_number("epsilon", epsilon, lambda e: e >= 0, "a number of 0 or more")
-        if trust_coefficient is not None:
-            check_number("trust_coefficient", trust_coefficient, lambda t: t > 0, "a number above 0, or None for plain momentum")
-        _check_patterns("exclude_from_layer_adaptation", exclude_from_layer_adaptation)
-        multipliers = dict(weight_decay_multipliers or {})
-        _check_patterns("weight_decay_multipliers", multipliers)
-        for pattern, number in multipliers.items():
-            check_number(f"weight_decay_multipliers[{pattern!r}]", number, lambda n: n >= 0, "a number of 0 or more")
         super().__init__(learning_rate, name, weight_decay=None, **kwargs)
         self.momentum, self.nesterov = momentum, nesterov
-        self.trust_coefficient, self.epsilon = trust_coefficient, epsilon
-        excluded = exclude_from_layer_adaptation
-        self.exclude_from_layer_adaptation = None if excluded is None else tuple(excluded)
-        self.weight_decay_multipliers = multipliers
-        self._decay = 0.0 if self.has_decoupled_decay else float(weight_decay)
+        decay = 0.0 if self.has_decoupled_decay else weight_decay
+        self._set_adaptation(decay, trust_coefficient, epsilon, exclude_from_layer_adaptation, weight_decay_multipliers)
         self._rules: list[tuple[bool, float]] = []
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
@@ -104,10 +87,7 @@ class LARS(Optimizer):
     def exclude_from_weight_decay(
         self, var_list: Sequence[tf.Variable] | None = None, var_names: Sequence[str] | None = None
     ) -> None:
-        raise UnsupportedError(
-            "LARS adds weight decay to the gradient: exclude variables by `weight_decay_multipliers={'embedding': 0.0}`.",
-            var_names=var_names,
-        )
+        refuse_exclusion(var_names)
 
     def smoothed_update(self, variable: tf.Variable) -> tf.Tensor:
         """The expected next update, from which `PipelineModel` predicts weights."""
@@ -123,37 +103,11 @@ class LARS(Optimizer):
             return
         adapted, decay = self._rules[self.index_of(variable)]
         if adapted:
-            w_norm, g_norm = _norm(variable), _norm(gradient)
-            trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)
-            learning_rate = learning_rate * tf.cast(tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0), variable.dtype)
-        if decay:
-            gradient = gradient + tf.cast(decay, variable.dtype) * variable
-        # One pass over the data. It rounds as Keras's SGD does, which has a pass for each operation.
-        tf.raw_ops.ResourceApplyKerasMomentum(
-            var=variable.handle,
-            accum=self.slot("velocity", variable).handle,
-            lr=learning_rate,
-            grad=gradient,
-            momentum=tf.cast(self.momentum, variable.dtype),
-            use_nesterov=self.nesterov,
-        )
+            learning_rate = learning_rate * self._trust_ratio(variable, gradient, decay)
+        self._momentum_step(variable, self.slot("velocity", variable), gradient, learning_rate, decay)
 
     def get_config(self) -> dict[str, object]:
-        excluded = self.exclude_from_layer_adaptation
-        return {
-            **super().get_config(),
-            **{name: getattr(self, name) for name in _SETTINGS},
-            "weight_decay": self._decay,
-            "exclude_from_layer_adaptation": None if excluded is None else list(excluded),
-            "weight_decay_multipliers": dict(self.weight_decay_multipliers),
-        }
-
-    def _rule(self, path: str) -> tuple[bool, float]:
-        """Whether a variable has a trust ratio, and its weight decay."""
-        patterns = _DEFAULT_EXCLUDED if self.exclude_from_layer_adaptation is None else self.exclude_from_layer_adaptation
-        excluded = any(re.search(pattern, path) for pattern in patterns)
-        multipliers = (number for pattern, number in self.weight_decay_multipliers.items() if re.search(pattern, path))
-        return self.trust_coefficient is not None and not excluded, self._decay * next(multipliers, 0.0 if excluded else 1.0)
+        return {**super().get_config(), "momentum": self.momentum, "nesterov": self.nesterov, **self._adaptation_config()}
 
     def _update_slices(self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         velocity, momentum = self.slot("velocity", variable), tf.cast(self.momentum, variable.dtype)
@@ -165,18 +119,3 @@ class LARS(Optimizer):
             variable.assign_add(velocity * momentum)
         else:
             variable.assign_add(velocity)
-
-
-def _norm(x: tf.Tensor) -> tf.Tensor:
-    # One pass over the data, where tf.norm has three.
-    return tf.sqrt(2.0 * tf.nn.l2_loss(tf.cast(x, tf.float32)))
-
-
-def _check_patterns(name: str, patterns: Iterable[str] | None) -> None:
-    if isinstance(patterns, str):
-        raise InvalidArgumentError(f"`{name}` must be a list of regular expressions, not one string.", **{name: patterns})
-    for pattern in patterns or ():
-        try:
-            re.compile(pattern)
-        except (re.error, TypeError) as error:
-            raise InvalidArgumentError(f"`{name}` must contain regular expressions ({error}).", pattern=pattern) from error

@@ -1,0 +1,59 @@
+"""The sparse exchange of DGC: takes the largest elements out of each rank's residuals, and all-gathers them."""
+
+from typing import NamedTuple
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.optimizers.selection import all_gather_padded, join, select, select_padded, split, to_wire
+from tfdist.step.runner import StepRunner
+
+
+class Residual(NamedTuple):
+    """What a rank has not yet sent of one variable's updates."""
+
+    values: tf.Variable
+    velocity: tf.Variable | None
+    """Is set to 0 where values are sent; None without momentum masking."""
+    flushed: tf.Tensor | float | None
+    """The multiple of the velocity that is sent with a value; None if it is discarded."""
+
+    def take(self, indices: tf.Tensor, is_sent: tf.Tensor, wire: tf.DType) -> tf.Tensor:
+        """Removes elements, and returns them in the wire's dtype; padding, for which `is_sent` is false, gives zeros."""
+        exact = kept = tf.gather(self.values, indices)
+        zeros = tf.zeros_like(kept)
+        if self.velocity is not None:
+            velocity = tf.gather(self.velocity, indices)
+            self.velocity.scatter_update(tf.IndexedSlices(tf.where(is_sent, zeros, velocity), indices))
+            if self.flushed is not None:
+                exact = kept + tf.cast(self.flushed, kept.dtype) * velocity
+        sent = to_wire(tf.where(is_sent, exact, zeros), wire)
+        error = exact - tf.cast(sent, exact.dtype)
+        error = tf.where(tf.math.is_finite(error), error, zeros)  # values that are not finite leave no residual
+        self.values.scatter_update(tf.IndexedSlices(tf.where(is_sent, error, kept), indices))
+        return sent
+
+
+def exchange_largest(
+    runner: StepRunner, residuals: list[Residual], density: tf.Tensor, sparsity: float, steps: tf.Tensor, wire: tf.DType
+) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    """The indices and float32 values that all ranks have taken from each residual; `select` explains the arguments."""
+    selected = []
+    if runner.group.device:
+        with tf.device(runner.group.device):
+            for residual in residuals:
+                indices, is_sent = select_padded(residual.values.read_value(), density, sparsity, tf.cast(steps, tf.int64))
+                selected.append((indices, residual.take(indices, is_sent, wire)))
+            return all_gather_padded(selected, runner.exchange_sparse)
+    for residual in residuals:
+        indices = select(residual.values.read_value(), density, sparsity, tf.cast(steps, tf.int32))
+        selected.append((indices, residual.take(indices, tf.constant(True), wire)))
+    lengths = [residual.values.shape.num_elements() for residual in residuals]
+    return split(runner.exchange_sparse(join(selected, lengths)), wire, lengths)
+
+
+def subtract_at(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
+    """Subtracts values at flat indices, which may repeat."""
+    sizes = np.array(weights.shape, np.int64)  # `tf.unravel_index` has no GPU kernel
+    coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
+    weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))

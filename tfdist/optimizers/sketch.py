@@ -1,0 +1,22 @@
+"""A count sketch, which gives the norm of a sum over ranks without sending its terms."""
+
+import math
+
+import numpy as np
+import tensorflow as tf
+
+_BUCKETS = 127  # a prime, so that a column of a matrix spreads over the buckets as a row does
+
+
+def count_sketch(x: tf.Tensor) -> tf.Tensor:
+    """127 sums of elements with random signs. It is linear, and its norm is that of `x` with a standard error of 6 to 12 %.
+
+    A sign is the product of two from small tables, so none is stored or drawn for each element. Any two are still independent,
+    which makes the squared norm unbiased.
+    """
+    length = x.shape.num_elements()
+    side = math.ceil(math.sqrt(length / _BUCKETS))
+    # The legacy generator gives the same numbers with every version of NumPy, and so on all ranks.
+    inner, outer = np.random.RandomState(0).choice(np.array([-1, 1], np.float32), (2, side, _BUCKETS))
+    padded = tf.concat([tf.reshape(tf.cast(x, tf.float32), [-1]), tf.zeros([side * side * _BUCKETS - length])], 0)
+    return tf.reduce_sum(tf.reduce_sum(tf.reshape(padded, [side, side, _BUCKETS]) * inner, 1) * outer, 0)
