@@ -91,11 +91,17 @@ class Transaction(Operation[object]):
     ) -> None:
         self._step, self._state, self._variables, self.allows_join = step, state, variables, allows_join
         self._before: Snapshot = state.snapshot()
+        self._shards: Snapshot = []
         self._after: list[tf.Tensor] = []
         self._residuals, self._restore_residuals = residuals, residuals.snapshot() if residuals else None
 
     def run(self) -> object:
-        result = self._step()
+        self._shards = []
+        try:
+            result = self._step()
+        except Exception:
+            self._shards = self._state.snapshot_shards()
+            raise
         self._before, self._restore_residuals = [], None  # the next step would have to copy whatever is still referenced
         # A rank that is behind needs the values as they are now, before callbacks change them on all ranks alike.
         self._after = self._state.values_of(self._variables())
@@ -113,6 +119,7 @@ class Transaction(Operation[object]):
         super().send(result, control, root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
+        self._state.restore(self._shards)  # the root could commit only after this rank had updated its shards
         self._state.receive(self._variables(), control, root)
         self._after = self._state.values_of(self._variables())  # the root may be lost before all ranks have received them
         if self._residuals:

@@ -65,15 +65,15 @@ class Residuals:
 
     def snapshot(self) -> Callable[[], None]:
         """Returns a function that restores the state of compression; that of DGC is among the optimizer's variables."""
-        held = [(state, dict(state.variables), dict(state._saved)) for state in self._states()]
-        values = [(each.value, read_copy(first_copy(each.value))) for _, variables, _ in held for each in variables.values()]
+        state = self._state()
+        variables, saved = dict(state.variables), dict(state._saved)
+        values = [(each.value, read_copy(first_copy(each.value))) for each in variables.values()]
 
         def restore() -> None:
-            for state, variables, saved in held:
-                for name in state.variables.keys() - variables.keys():  # the next trace creates them again
-                    del state.variables[name]
-                    self._group.has_constants = True
-                state._saved.update(saved)
+            for name in state.variables.keys() - variables.keys():  # the next trace creates them again
+                del state.variables[name]
+                self._group.has_constants = True
+            state._saved.update(saved)
             for variable, value in values:
                 assign(variable, value)
 
@@ -93,17 +93,17 @@ class Residuals:
 
     def share(self, root: int, *, receives: bool = False) -> None:
         """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions; receivers zero their residuals."""
-        for state in self._states():
-            message = self._control.broadcast_bytes(dumps(self._shared(state)) if self._control.rank == root else b"", root)
-            if receives:
-                variables, saved = cast(_Shared, loads(message))
-                state._saved.clear()
-                for name, (device, given) in variables.items():
-                    is_residual = isinstance(given, list)
-                    initializer = functools.partial(tf.zeros if is_residual else tf.constant, given)
-                    state.variable(name, initializer, is_residual=is_residual, device=device)
-                state.restore(saved | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)})
-        for variable in self._of_optimizers() if receives else ():
+        state = self._state()
+        message = self._control.broadcast_bytes(dumps(self._shared(state)) if self._control.rank == root else b"", root)
+        if not receives:
+            return
+        variables, saved = cast(_Shared, loads(message))
+        state._saved.clear()
+        for name, (device, given) in variables.items():
+            initializer = functools.partial(tf.zeros if isinstance(given, list) else tf.constant, given)
+            state.variable(name, initializer, is_residual=isinstance(given, list), device=device)
+        state.restore(saved | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)})
+        for variable in self._of_optimizers():
             assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def _shared(self, state: ReducerState) -> _Shared:
@@ -113,17 +113,15 @@ class Residuals:
         }
         return variables, {name: value for name, value in state._saved.items() if name not in self._compression.loaded_residuals}
 
-    def _states(self) -> list[ReducerState]:
+    def _state(self) -> ReducerState:
         model = self._model()
-        if model is None or self._group.elastic_reducer is None:
-            return []
-        return [self._compression.of_model(model), self._compression.of_rounds]
+        return ReducerState() if model is None else self._compression.of_model(model)
 
     def _of_optimizers(self) -> list[tf.Variable]:
         model = self._model()
         return [] if model is None else [each for each in training_variables_of(model) if placement_of(each) is PARTIAL]
 
     def _norm(self) -> float:
-        """An upper bound: it includes DGC's momentum, and what PowerSGD sent last."""
-        kept = [each.value for state in self._states() for each in state.variables.values() if each.is_residual]
+        """An estimate: it includes DGC's momentum, and what PowerSGD sent last."""
+        kept = [each.value for each in self._state().variables.values() if each.is_residual]
         return math.hypot(*(float(tf.norm(read_copy(first_copy(each)))) for each in [*kept, *self._of_optimizers()]))

@@ -28,6 +28,7 @@ class UnmappedBatches(NamedTuple):
 
 @cached_on_dataset
 def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
+    """Defers the local maps of a plan of batches."""
     node = plan.node
     if plan.scope == "global":
         return UnmappedBatches(node.dataset, _take)

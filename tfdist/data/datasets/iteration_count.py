@@ -4,6 +4,7 @@ import functools
 
 import tensorflow as tf
 from tensorflow.core.framework import graph_pb2
+from tensorflow.python.data.ops import iterator_ops
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.datasets.chain import sources
@@ -20,11 +21,29 @@ def count_iterators(patch: Patch) -> None:
     @functools.wraps(create)
     def create_and_count(self: tf.data.Dataset) -> tf.data.Iterator:
         for each in sources(self):
-            if hasattr(each, "_seed2") or hasattr(each, "tfdist_original"):
+            if _is_seeded(each):
                 setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
         return create(self)
 
     patch.set(tf.data.Dataset, "__iter__", create_and_count)
+
+
+def _is_seeded(dataset: tf.data.Dataset) -> bool:
+    return hasattr(dataset, "_seed2") or hasattr(dataset, "tfdist_original")
+
+
+def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
+    """Does to the order what reading from a new iterator does: only then does a shuffle create the iterator of its input."""
+    for upstream in (each for shuffle in filter(_is_seeded, sources(dataset)) for each in shuffle._inputs()):
+        if any(map(_is_seeded, sources(upstream))) and not _is_cached(upstream, dataset):
+            with tf.device("CPU:0"):
+                iterator_ops.OwnedIterator(upstream)  # not counted
+
+
+def _is_cached(upstream: tf.data.Dataset, dataset: tf.data.Dataset) -> bool:
+    """Whether a cache keeps the first order of the nearest shuffle in `upstream`."""
+    nearest = next(filter(_is_seeded, sources(upstream)))
+    return any(each is nearest for cache in sources(dataset) if "Cache" in type(cache).__name__ for each in sources(cache))
 
 
 def iteration_count(dataset: object) -> int:
@@ -58,6 +77,10 @@ def first_unshuffled(dataset: tf.data.Dataset) -> object:
     graph = graph_of(dataset)
     upstream = {node.name: node.input[0] for node in graph.node if node.op.startswith("ShuffleDataset")}
     for node in graph.node:
+        if node.op == "RandomDatasetV2":  # it would share the seed generator
+            node.op = "RandomDataset"
+            del node.input[2]
+            node.attr.pop("rerandomize_each_iteration", None)
         for index, name in enumerate(node.input):
             while name in upstream:
                 name = upstream[name]

@@ -132,6 +132,7 @@ class Unmapped(NamedTuple):
 
 @cached_on_dataset
 def unmapped(plan: ShardingPlan) -> Unmapped:
+    """Defers the local maps of a plan of samples."""
     node = plan.node
     if plan.scope == "global":
         return Unmapped(node.dataset, lambda sample: sample, [])

@@ -15,6 +15,8 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.batch_order import BatchOrder
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.elastic_input import for_elastic_steps
+from tfdist.data.datasets.iteration_count import advance_nested_shuffles
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -26,7 +28,10 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     """Keras's iterator over the steps of an epoch, which also reports its training position and resumes from one."""
 
     def __init__(self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object) -> None:
-        super().__init__(distribute_strategy, **with_local_shards(kwargs, distribute_strategy))
+        given = with_local_shards(kwargs, distribute_strategy)
+        super().__init__(distribute_strategy, **given)
+        reread = getattr(given.get("x"), "tfdist_reread", None)
+        self._distributed_dataset: tf.data.Dataset = for_elastic_steps(self._distributed_dataset, distribute_strategy, reread)
         self.iterator: object = None  # of the dataset, from the first step on
         self._first = self._last = 0
         self._start: TrainingPosition | None = None
@@ -65,16 +70,18 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         """Resumes at a position, with the dataset shuffled as it was then."""
         model._initial_epoch = position.epoch
         self._start = position if position.step or position.read else None
+        epochs = position.epoch - (running_fit().arguments.get("initial_epoch") or 0)
         if isinstance(self.data_adapter, PyDatasetAdapter):
             self._order.replay = position.order
-            given = running_fit().arguments.get("initial_epoch") or 0
-            for _ in range(position.epoch - given):  # Keras seeds its shuffle with the epoch, and users reshuffle in these hooks
+            for _ in range(epochs):  # Keras seeds its shuffle with the epoch, and users reshuffle in these hooks
                 self.data_adapter.py_dataset.on_epoch_begin()
                 self.data_adapter.py_dataset.on_epoch_end()
                 if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
                     self.data_adapter._epoch += 1
-        for _ in range(position.iterators - self.iterators_made(position.iterators)):
+        for index in range(position.iterators - self.iterators_made(position.iterators)):
             iter(self._distributed_dataset)
+            if index < epochs:  # Keras reads at most one an epoch
+                advance_nested_shuffles(self._distributed_dataset._dataset)
 
     def try_step(self, model: keras.Model) -> None:
         """Runs a step on the first batch, so that the next one is already traced."""
@@ -91,11 +98,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
 
     def _enumerate_iterator(self) -> Iterator[tuple[int, int, object]]:
         call, self._is_reading = current_call(), False
-        if call is not None:
-            runner_of(call.model.distribute_strategy).recovery.wrap_steps(call.model)
+        wrap_steps = runner_of(call.model.distribute_strategy).recovery.wrap_steps if call else None
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()
         for step in self.with_hooks(self._from_position(super()._enumerate_iterator())):
+            if call and wrap_steps:  # a callback may have replaced a step function
+                wrap_steps(call.model)
             if self.steps_per_execution == 1 and hasattr(self.iterator, "read_ahead") and not forbids_reading_ahead(call):
                 self.iterator.read_ahead()
             yield step

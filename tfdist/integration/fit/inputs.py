@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import threading
+from collections.abc import Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -12,7 +15,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours
 from tfdist.data.grain_batches import GrainBatches, read_grain
-from tfdist.data.partial_reads import FINGERPRINT_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.step.runner import runner_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does
@@ -31,7 +34,8 @@ def with_local_shards(given: dict[str, Any], strategy: tf.distribute.Strategy) -
     if not is_ours(strategy):
         return given
     runner, x = runner_of(strategy), given.get("x")
-    if runner.group.size == 1 or runner.inputs.reads_global_batches(current_call()) or given.get("class_weight"):
+    is_whole = runner.group.size == 1 or runner.inputs.reads_global_batches(current_call())
+    if (is_whole and not runner.recovery.is_elastic) or given.get("class_weight"):
         return given
     if runner.sync.has_client_data and is_trained_on(current_call()):
         return given
@@ -49,6 +53,8 @@ class ShardedPyDataset(_PyDataset):
             super().__init__(given.workers, given.use_multiprocessing, given.max_queue_size)
         self._given, self._shards = given, ShardReader(given, world)
         self._shards.probe()
+        is_serial = world.is_elastic and given.workers <= 1 and not given.use_multiprocessing  # so it may not be thread-safe
+        self._lock = threading.Lock() if is_serial else contextlib.nullcontext()
 
     def __len__(self) -> int:
         return len(self._given)
@@ -59,7 +65,12 @@ class ShardedPyDataset(_PyDataset):
         return self._given.num_batches
 
     def __getitem__(self, index: int) -> object:
-        return self._shards[index]
+        with self._lock:
+            return self._shards[index]
+
+    def tfdist_reread(self, index: int, world: World) -> object:
+        with self._lock:
+            return self._shards.reread(index, world)
 
     def on_epoch_begin(self) -> None:
         self._given.on_epoch_begin()
@@ -71,12 +82,24 @@ class ShardedPyDataset(_PyDataset):
 def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
     shards = ShardReader(batches, world, json.dumps(batches.facts))
     spec = tf.nest.map_structure(_spec, *(shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED))))
-    dataset = tf.data.Dataset.from_generator(
-        lambda: batches.each(shards.__getitem__),
-        output_signature={FINGERPRINT_KEY: tf.TensorSpec([None], tf.int64), SHARDS_KEY: (spec,) * world.num_local},
+
+    def read() -> Iterator[object]:
+        count = 0
+        while count < len(batches):
+            known = shards.world
+            for element in batches.each(shards.__getitem__, count):
+                yield element
+                count += 1
+                if shards.world is not known:  # worker processes have a copy of the old one
+                    break
+
+    numbers = dict.fromkeys(
+        [FINGERPRINT_KEY, PLACE_KEY] if world.is_elastic else [FINGERPRINT_KEY], tf.TensorSpec([None], tf.int64)
     )
-    dataset.tfdist_facts = batches.facts
-    return dataset.prefetch(tf.data.AUTOTUNE)
+    signature = {**numbers, SHARDS_KEY: (spec,) * world.num_local}
+    dataset = tf.data.Dataset.from_generator(read, output_signature=signature).prefetch(tf.data.AUTOTUNE)
+    dataset.tfdist_facts, dataset.tfdist_reread = batches.facts, shards.reread
+    return dataset
 
 
 def _spec(*parts: object) -> tf.TensorSpec:

@@ -1,0 +1,69 @@
+"""A batch of an elastic job gives the right shards for any ranks. `TFDIST_ALL_LAYOUTS=1` reads all datasets, not just a few."""
+
+import os
+import types
+
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.data.chains import CHAINS
+from tests.data.test_sharded_map import _join, batches_of
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.data.datasets.elastic_input import _MappedInput, _PartialReads
+from tfdist.data.datasets.global_input import GlobalInput
+from tfdist.data.datasets.per_rank import PreshardedInput
+from tfdist.data.grain_batches import read_grain
+from tfdist.integration.fit.inputs import _dataset
+
+SHARDED = [name for name, (_, is_sharded) in CHAINS.items() if is_sharded]
+
+
+def world(rank, size):
+    return World(rank, Topology(("a",) * size, (2,) * size), is_elastic=True)
+
+
+def create_group():
+    return types.SimpleNamespace(global_world=world(0, 2), record_fingerprint=lambda fingerprint: None)
+
+
+def check_shards(source, group, expected):
+    for index, (element, whole) in enumerate(zip(source.dataset, expected, strict=True)):
+        group.all_reduce_max = lambda length, whole=whole: tf.constant(whole.shape[1], tf.int64)
+        shards, size = [], 2 + index % 2
+        for rank in range(size):
+            group.global_world = world(rank, size)
+            shards += source.shards(element)
+        tf.nest.map_structure(np.testing.assert_array_equal, tf.nest.map_structure(_join, *shards), whole)
+
+
+@pytest.mark.parametrize("chain", SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}))
+def test_datasets(chain):
+    make, group = CHAINS[chain][0], create_group()
+    expected = batches_of(make)
+    tf.random.set_seed(1)
+    source = _MappedInput(GlobalInput(make(), group.global_world, is_whole=True), group)
+    source.first_shards()
+    check_shards(source, group, expected)
+
+
+def test_grain():
+    grain, group = pytest.importorskip("grain"), create_group()
+    batches = grain.MapDataset.range(50).shuffle(seed=1).map(lambda number: (number, -number)).batch(7)
+    dataset = _dataset(read_grain(batches), group.global_world)
+    check_shards(_PartialReads(PreshardedInput(dataset, "auto"), group, dataset.tfdist_reread, checks=True), group, list(batches))
+
+
+def test_only_prefetched_batches_are_decoded_twice():
+    decoded, group = [], create_group()
+
+    def decode(number):
+        return tf.ensure_shape(tf.numpy_function(lambda x: decoded.append(x) or x, [number], tf.int64, stateful=False), [])
+
+    source = _MappedInput(GlobalInput(tf.data.Dataset.range(480).map(decode).batch(12), world(0, 2), is_whole=True), group)
+    for element in source.dataset:
+        group.global_world = world(2, 3)
+        source.shards(element)
+    assert sorted(each for each in decoded if each % 12 >= 8) == [each for each in range(480) if each % 12 >= 8]
+    assert len(decoded) <= 160 + 5 * 6

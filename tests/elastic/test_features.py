@@ -1,0 +1,242 @@
+"""Sharded input, executions of several steps, pipelines, compression and DGC, while a worker joins and a rank is killed."""
+
+import logging
+import os
+import pathlib
+import signal
+import socket
+import time
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
+from tests.references import once
+from tfdist.cluster.launch import JOINING
+from tfdist.compression import PowerSGD
+from tfdist.elastic.replay import ReplayableStep
+from tfdist.optimizers import DGC
+from tfdist.pipeline import PipelineModel
+from tfdist.sync import LocalSGD
+
+if keras.__version__ < "3":
+    pytest.skip("elastic training needs Keras 3", allow_module_level=True)
+
+JOB = Layout(2, 1, "tensorflow", lost=(1,), most=3)
+BATCH, STEPS, EPOCHS, WIDTH = 22, 5, 4, 72
+X, Y = np.random.default_rng(0).normal(size=(2, BATCH * STEPS - 4, WIDTH)).astype("float32")
+
+
+class Churn(keras.callbacks.Callback):
+    """A worker joins after the first execution of epoch 1, and rank 1 is killed at the second step of epoch 2."""
+
+    def __init__(self):
+        super().__init__()
+        self.coordinator, self.sizes, self.epoch = tf.distribute.get_strategy()._coordinator, [], 0
+
+    def get_state(self):
+        return {}
+
+    def set_state(self, state):
+        pass
+
+    def on_train_begin(self, logs=None):
+        while JOINING in os.environ and not pathlib.Path("join").exists():
+            time.sleep(0.05)
+
+    def on_epoch_begin(self, epoch, logs=None):
+        self.epoch = epoch
+
+    def on_train_batch_begin(self, batch, logs=None):
+        if (self.epoch, batch, this_rank()) == (2, 0, 1):
+            calls = iter([self.coordinator.barrier, lambda *_: os.kill(os.getpid(), signal.SIGKILL)])
+            self.coordinator.barrier = lambda *arguments: next(calls)(*arguments)
+
+    def on_train_batch_end(self, batch, logs=None):
+        self.sizes.append(self.model.distribute_strategy.size)
+        while (self.epoch, batch) == (1, 1) and not self.coordinator.has_join_requests:
+            pathlib.Path("join").touch()
+            time.sleep(0.05)
+            self.coordinator.barrier("wait for a worker")
+
+    def on_train_end(self, logs=None):
+        assert max(self.sizes) == self.sizes[-1] + 1
+
+
+def distribute(most=3, per_host=1, **options):
+    if this_rank() >= most:  # the replacement of the killed rank
+        time.sleep(60)
+    socket.gethostname = lambda: f"host{this_rank() // per_host}"
+    return tfdist.distribute(**options)
+
+
+def create_model():
+    keras.utils.set_random_seed(0)
+    return keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "tanh"), keras.layers.Dense(WIDTH)])
+
+
+def fit(model, *data, **arguments):
+    history = model.fit(*data, epochs=EPOCHS, shuffle=False, verbose=0, **arguments).history
+    return [*model.get_weights(), *(np.array(history[name]) for name in sorted(history))]
+
+
+def assert_close(found, expected, atol=1e-5):
+    for mine, theirs in zip(found, expected, strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=atol)
+
+
+def train_on_dataset(decoded, callbacks=()):
+    def decode(index):
+        pair = tf.numpy_function(lambda i: decoded.append(i) or (X[i], Y[i]), [index], [tf.float32] * 2, stateful=False)
+        return tuple(tf.ensure_shape(each, [WIDTH]) for each in pair)
+
+    model = create_model()
+    model.compile(keras.optimizers.SGD(0.5, momentum=0.9), "mse", steps_per_execution=2)
+    data = tf.data.Dataset.range(len(X)).shuffle(50, seed=1).map(decode, 2).shuffle(50, seed=2).batch(BATCH).prefetch(1)
+    validation = tf.data.Dataset.from_tensor_slices((X, Y)).map(lambda x, y: (2 * x, y)).shuffle(50, seed=3).take(9).batch(8)
+    clear = keras.callbacks.LambdaCallback(on_epoch_begin=lambda *_: decoded.clear())
+    return [*fit(model, data, validation_data=validation, callbacks=[clear, *callbacks]), model.predict(validation, verbose=0)]
+
+
+@on_ranks(JOB, timeout_s=45)
+def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
+    expected = once("elastic sharded input", lambda: train_on_dataset([]))
+    runner, decoded = distribute().extended.runner, []
+    with mock.patch.object(runner, "run", wraps=runner.run) as traced:
+        assert_close(train_on_dataset(decoded, [Churn()]), expected)
+    assert len(decoded) == len(X) // 2
+    assert [call.args[0].__name__ for call in traced.call_args_list].count("train_step") == 1
+
+
+def train_on_arrays(model, callbacks=(), jit=False):
+    optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5, momentum=0.9))
+    model.compile(optimizer, "mse", steps_per_execution=2, jit_compile=jit)
+    return fit(model, X, Y, batch_size=BATCH, callbacks=list(callbacks))
+
+
+@on_ranks(JOB._replace(devices=2), timeout_s=45)
+def test_pipelines_within_processes_match_the_plain_model():
+    expected = once("elastic pipeline", lambda: train_on_arrays(create_model()))
+    distribute(pipelined=True)
+    assert_close(train_on_arrays(PipelineModel(create_model(), 2, "gpipe"), [Churn()], jit=True), expected)
+
+
+class Rows(keras.utils.PyDataset):
+    def __len__(self):
+        return STEPS
+
+    def __getitem__(self, index):
+        return self.rows(index, 0, self.num_rows(index))
+
+    def num_rows(self, index):
+        return min(BATCH, len(X) - index * BATCH)
+
+    def rows(self, index, start, stop):
+        self.sizes = [*getattr(self, "sizes", []), stop - start]
+        return (X[index * BATCH :][start:stop, 0] > 0).astype("int32"), Y[index * BATCH :][start:stop]
+
+
+def train_on_rows(rows, callbacks=(), jit=False):
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((), dtype="int32"), keras.layers.Embedding(2, WIDTH), keras.layers.Dense(WIDTH)])
+    model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5)), "mse", steps_per_execution=2, jit_compile=jit)
+    return fit(model, rows, callbacks=list(callbacks))
+
+
+def check_partial_reads(compression, atol, jit=False, **options):
+    expected, rows = once("elastic rows", lambda: train_on_rows(Rows())), Rows()
+    strategy = distribute(compression=compression, **options)
+    found = train_on_rows(rows, [Churn()], jit)
+    assert_close(found, expected, atol)
+    assert np.abs(found[2] - expected[2]).max() > 1e-7, "nothing was compressed"
+    assert max(rows.sizes) == -(-BATCH // strategy.num_replicas_in_sync)
+
+
+@on_ranks(JOB._replace(devices=2), timeout_s=45)
+def test_fp16_with_partial_reads_sparse_gradients_and_xla():
+    check_partial_reads("fp16", 1e-4, jit=True)
+
+
+@on_ranks(JOB, timeout_s=45)
+def test_bf16_under_horovod():
+    pytest.importorskip("horovod")
+    check_partial_reads("bf16", 1e-3, communicator="horovod")
+
+
+def linear_model(optimizer, jit=False):
+    """Its gradients do not depend on its weights."""
+    model = keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, use_bias=False, kernel_initializer="zeros")])
+    model.compile(optimizer, lambda y, output: keras.ops.sum(y * output, -1), steps_per_execution=2, jit_compile=jit)
+    return model
+
+
+def gradient(step):
+    x, y = X[step * BATCH :][:BATCH], Y[step * BATCH :][:BATCH]
+    return x.T @ y / len(x)
+
+
+def residual_of(model):
+    variables = model.distribute_strategy.extended.runner.compression_state.of_model(model).variables
+    state = {name.rpartition("/")[2]: each.value.numpy() for name, each in variables.items()}
+    if "matrix" in state:
+        return state["matrix"] - state["basis"] @ state["sent"].T
+    flat = state["bucket"] if state else model.optimizer.slot("residual", model.weights[0]).numpy()
+    return flat.reshape(WIDTH, WIDTH)
+
+
+def check_conservation(strategy, optimizer, jit=False):
+    """All gradients are applied once, but for the residuals that ranks still have, or had when they were lost or fell behind."""
+    model, churn, step = linear_model(optimizer, jit), Churn(), ReplayableStep._step
+
+    def step_and_record(*arguments, **keywords):
+        logs = step(*arguments, **keywords)
+        if this_rank() == 1:
+            np.save("lost.npy", residual_of(model))
+        if (this_rank(), churn.epoch) == (0, 3) and not os.path.exists("behind.npy"):
+            np.save("behind.npy", residual_of(model))
+            time.sleep(0.5)  # the others commit
+            strategy.extended.runner.recovery.members.mesh.mark_broken()
+            raise ConnectionError("The last message of the step is missing.")
+        return logs
+
+    ReplayableStep._step = step_and_record
+    with mock.patch.object(logging.getLogger("tfdist.elastic.residuals"), "warning") as warning:
+        weights, _ = fit(model, X, Y, batch_size=BATCH, callbacks=[churn, tfdist.callbacks.CheckpointAndResume("checkpoints")])
+    assert [call.args[1] for call in warning.call_args_list] == (["1", 0] if strategy.is_chief else [])
+    gather = strategy.extended.group.all_gather_stacked
+    assert (gather(weights) == weights).all()
+    residuals = [*gather(residual_of(model)), np.load("lost.npy"), np.load("behind.npy")]
+    assert all(np.abs(each).max() > 1e-3 for each in residuals)
+    np.testing.assert_allclose(sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4), timeout_s=45)
+def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
+    check_conservation(distribute(most=4, per_host=2, compression="int8"), keras.optimizers.SGD(1.0), jit=True)
+
+
+@on_ranks(JOB, timeout_s=45)
+def test_power_sgd_keeps_its_residuals_and_shares_its_directions():
+    check_conservation(distribute(compression=PowerSGD(2, start_step=1)), keras.optimizers.SGD(1.0))
+
+
+@on_ranks(JOB._replace(devices=2), timeout_s=45)
+def test_dgc_keeps_its_residuals():
+    check_conservation(distribute(), DGC(1.0, momentum=0.0, sparsity=0.9, rampup=(), dense_below=0), jit=True)
+
+
+@on_ranks(JOB, timeout_s=45)
+def test_local_steps_are_compressed_once_a_second_host_joins():
+    strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))
+    model = linear_model(keras.optimizers.SGD(1.0))
+    x, y = (np.repeat(each[:1], len(X), 0) for each in (X, Y))  # so that lost local steps change nothing
+    weights, _ = fit(model, x, y, batch_size=BATCH, callbacks=[Churn()])
+    assert (strategy.extended.group.all_gather_stacked(weights) == weights).all()
+    assert residual_of(model).any()
+    each = np.outer(X[0], Y[0])
+    np.testing.assert_allclose(-weights, EPOCHS * STEPS * each, atol=4 * np.abs(each).max() / 127)
