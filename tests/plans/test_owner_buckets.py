@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tfdist.plans.assignment import assign_to_ranks
-from tfdist.plans.buckets import plan_owner_buckets
+from tfdist.plans.buckets import cut_owner_bucket, plan_owner_buckets
 
 F, D = "float32", "float64"
 
@@ -15,7 +15,6 @@ F, D = "float32", "float64"
         ([8, 8, 8, 8], [F] * 4, [0, 0, 1, 1], [[3, 1], [2, 0]]),
         ([8, 8, 8, 8], [F] * 4, [0, 1, 0, 1], [[3, 2], [1, 0]]),
         ([2, 2, 2, 2, 40, 32], [F] * 6, [1, 1, 1, 1, 0, 1], [[5, 4, 3, 2, 1], [0]]),
-        ([8] * 4, [F] * 4, [0, 0, 0, 1], [[3, 2], [1], [0]]),  # as much padding as [1, 0], and half the memory
         ([40, 4, 4, 4], [F] * 4, [0, 1, 1, 1], [[3, 0, 2, 1]]),
         ([8, 8, 8, 8], [F, F, D, D], [0, 1, 0, 1], [[3, 2], [1, 0]]),
     ],
@@ -29,8 +28,24 @@ def test_padding_is_bounded(sizes_bytes, ranks, fusion_bytes):
     owners = assign_to_ranks(sizes_bytes, ranks)
     buckets = plan_owner_buckets(sizes_bytes, [F] * len(sizes_bytes), owners, fusion_bytes)
     assert sorted(index for bucket in buckets for index in bucket) == list(range(len(sizes_bytes)))
-    for number, bucket in enumerate(buckets[:-1]):
-        parts = {rank: sum(sizes_bytes[index] for index in bucket if owners[index] == rank) for rank in set(owners)}
-        with_more = {owners[index] for later in buckets[number + 1 :] for index in later}
-        # No plan avoids the padding of owners that have nothing left.
-        assert any(max(parts.values()) * len(among) <= 1.05 * sum(map(parts.get, among)) for among in (parts, with_more))
+    for bucket in buckets[:-1]:
+        parts = [sum(sizes_bytes[index] for index in bucket if owners[index] == rank) for rank in set(owners)]
+        assert max(parts) * len(parts) <= 1.05 * sum(parts)
+
+
+@given(st.lists(st.tuples(st.integers(0, 100), st.integers(0, 3)), min_size=1, max_size=20), st.integers(10**4, 10**6))
+def test_messages_are_bounded_and_add_no_padding(tensors, shard_bytes):
+    sizes_bytes, owners = [1004 * size for size, _ in tensors], [owner for _, owner in tensors]
+
+    def longest(chunks):
+        return max(sum(len(span) for index, span in chunks if owners[index] == owner) for owner in owners)
+
+    messages = cut_owner_bucket(range(len(tensors)), sizes_bytes, owners, shard_bytes)
+    chunks = [chunk for message in messages for chunk in message]
+    assert max(map(longest, messages)) < shard_bytes + 256
+    assert sum(map(longest, messages)) <= longest(chunks) + 256 * len(messages)
+    for index, size in enumerate(sizes_bytes):
+        spans = [span for each, span in chunks if each == index]
+        assert spans
+        assert [0, *(span.stop for span in spans)] == [*(span.start for span in spans), size]
+        assert not any(span.start % 256 for span in spans)

@@ -25,7 +25,6 @@ class CompressionState:
     """Finds the reducer state of a step, and saves it in checkpoints.
 
     Attributes:
-        of_rounds: The state of a sync policy's rounds.
         loaded_residuals: The names of the residuals that checkpoints have held.
     """
 
@@ -34,7 +33,7 @@ class CompressionState:
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self._by_model: weakref.WeakKeyDictionary[keras.Model, ReducerState] = weakref.WeakKeyDictionary()
-        self._default, self.of_rounds = ReducerState(), ReducerState()
+        self._default = ReducerState()
         self.loaded_residuals: set[str] = set()
 
     def of_model(self, model: keras.Model) -> ReducerState:

@@ -1,0 +1,133 @@
+"""Sharding with compression. The loss is linear, so the gradient is constant, and an error that is not fed back adds up."""
+
+import socket
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.comm.reducers.test_subgroup import bytes_between_hosts
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
+from tests.training import assert_equal_on_all_ranks, dense, init
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.variables import unwrap
+from tfdist.errors import IncompatibleFeaturesError
+from tfdist.plans import shards
+from tfdist.state.placement import placement_of
+
+STEPS, SAMPLES, ROWS, WIDTH = 16, 7, 67, 129
+MODEL_BYTES = 4 * (ROWS + 1) * WIDTH * 4
+_random = np.random.default_rng(0)
+X = _random.normal(size=(SAMPLES, ROWS)).astype("float32")
+Y = (_random.normal(size=(SAMPLES, 2)) @ _random.normal(size=(2, 4 * WIDTH))).astype("float32")  # of PowerSGD's rank
+ERRORS = {"fp16": STEPS * 2**-10, "bf16": STEPS * 2**-7, "int8": 1.5 / 126, "powersgd": 1e-3}  # relative to the largest gradient
+
+
+class Tables(keras.layers.Layer):
+    """One table has a sparse gradient, and the other a dense one."""
+
+    def build(self, shape):
+        self.looked_up, self.multiplied = (keras.layers.Embedding(ROWS, WIDTH, init(seed)) for seed in (5, 6))
+        for table in (self.looked_up, self.multiplied):
+            table(tf.zeros([1], tf.int32))
+
+    def call(self, x):
+        return tf.concat([self.looked_up(tf.argmax(x, 1)), tf.matmul(x, self.multiplied.embeddings)], 1)
+
+
+def build(tables):
+    x = keras.Input((ROWS,))
+    layers = [dense(WIDTH, 1), dense(WIDTH, 2), *([Tables()] if tables else [dense(WIDTH, 3), dense(WIDTH, 4)])]
+    return keras.Model(x, keras.layers.Concatenate()([layer(x) for layer in layers]))
+
+
+def linear(y, predicted):
+    return tf.reduce_mean(y * predicted, 1)
+
+
+def on_hosts(hosts, compression, **options):
+    with mock.patch.object(socket, "gethostname", return_value=hosts[this_rank()]):
+        return tfdist.HierarchicalStrategy(compression=compression, fusion_bytes=2**15, **options)
+
+
+def fit(strategy, callbacks, *, epochs=1, tables=False, scales=False, xla=False):
+    with strategy.scope(), mock.patch.object(shards, "MIN_TABLE_BYTES", 0):
+        model, optimizer = build(tables), keras.optimizers.SGD(1.0)
+        if scales:
+            optimizer = tfdist.mixed_precision.LossScaleOptimizer(optimizer, initial_scale=1.0, dynamic_growth_steps=1)
+        model.compile(optimizer, linear, jit_compile=xla and bool(KERAS_3))
+    model.fit(np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, epochs, 0, callbacks, shuffle=False)
+    return model
+
+
+def check(hosts, compression, options, *, sent=None, **training):
+    """`sent` is what all ranks send between hosts in a step, in units of the model's size."""
+    strategy, plain, counts = on_hosts(hosts, compression, **options), build(training.get("tables")), []
+    with bytes_between_hosts(hosts) as sizes:
+        count = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda *_, **__: counts.append(sum(sizes)))
+        model = fit(strategy, [count], **training)
+    with tf.GradientTape() as tape:
+        loss = tf.reduce_mean(linear(Y, plain(X)))
+    gradients, weights = [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)], model.get_weights()
+    errors = [np.abs(old - STEPS * g - new).max() for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)]
+    assert (compression != "powersgd") * 1e-3 < max(errors) / max(np.abs(each).max() for each in gradients) < ERRORS[compression]
+    assert_equal_on_all_ranks(strategy, weights)
+    if sent is not None:
+        total = strategy.extended.group.all_gather_stacked(np.array(counts[-1] - counts[2])).sum()
+        assert total / (STEPS - 3) / MODEL_BYTES == pytest.approx(sent, rel=0.1, abs=0.03)
+    return model
+
+
+def check_resume(hosts, compression, options):
+    strategy, folder = on_hosts(hosts, compression, **options), f"{compression}{next(iter(options))}"
+    model = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)])
+    model.fit(np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, verbose=0, shuffle=False)
+    resumed = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)], epochs=2)
+    np.testing.assert_equal(resumed.get_weights(), model.get_weights())
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_gradients_are_compressed_and_weights_are_not():
+    check("ab", "int8", {"shard_optimizer": True}, sent=1 / 4 + 1)
+    check("ab", "int8", {"shard_weights": True}, sent=1 / 4 + 1, scales=True)
+    with refused(IncompatibleFeaturesError, weight_sharding=True, power_sgd=...):
+        on_hosts("ab", "powersgd", shard_weights=True)
+
+
+@on_ranks(Layout(4, 1, "tensorflow"))
+def test_hosts_with_several_ranks():
+    check("aabb", "fp16", {"shard_optimizer": True}, sent=1 / 2 + 3 / 2)  # the ring of the weights crosses twice
+    check("abab", "int8", {"shard_optimizer": "hosts"}, sent=2 / 4)
+    check("aabb", "powersgd", {"shard_optimizer": "hosts"}, sent=0.15)
+    check("aabb", "bf16", {"shard_weights": True}, sent=1 / 2 + 3 / 2)
+    check("aabb", "int8", {"shard_weights": "hosts"}, sent=2 / 4, scales=True)
+
+
+@on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
+def test_sharded_tables():
+    for compression in ("int8", "powersgd"):
+        model = check("abb", compression, {"shard_optimizer": True}, tables=True)
+        assert sum(placement_of(unwrap(weight)).is_sharded for weight in model.weights) == 2
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_several_devices():
+    check("ab", "int8", {"shard_optimizer": True}, xla=True)
+    check("ab", "int8", {"shard_optimizer": True}, scales=True)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_xla():
+    check("ab", "int8", {"shard_weights": True}, xla=True, scales=True)
+    check("ab", "powersgd", {"shard_optimizer": True}, xla=True)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_residuals_are_resumed():
+    for name in ("shard_optimizer", "shard_weights"):
+        check_resume("ab", "int8", {name: True})
