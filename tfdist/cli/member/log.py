@@ -1,5 +1,6 @@
 """The Raft log that replicates the roster among the members."""
 
+import errno
 import logging
 import pathlib
 from collections.abc import Sequence
@@ -8,6 +9,7 @@ from pysyncobj import replicated, SyncObj, SyncObjConf, SyncObjException
 from pysyncobj.node import TCPNode
 
 from tfdist.cli.member.roster import Roster
+from tfdist.cli.member.transport import MemberTransport
 
 _CHANGE_S = 5.0
 _NEVER = 10**9
@@ -26,19 +28,22 @@ class Log(SyncObj):
     """
 
     def __init__(self, address: str, peers: Sequence[str], key: str, file: pathlib.Path) -> None:
-        votes = address in peers
+        votes, others = address in peers, [peer for peer in peers if peer != address]
         file.parent.mkdir(parents=True, exist_ok=True)
         settings = SyncObjConf(
-            password=key, journalFile=str(file) if votes else None, logCompactionMinEntries=_NEVER, logCompactionMinTime=_NEVER,
-            connectionTimeout=2.0, connectionRetryTime=1.0, leaderFallbackTimeout=2.0, maxBindRetries=1,
+            journalFile=str(file) if votes else None, logCompactionMinEntries=_NEVER, logCompactionMinTime=_NEVER,
+            leaderFallbackTimeout=2.0, autoTickPeriod=0.02,
         )  # fmt: skip
-        logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # it would log a traceback for the error that is raised below
-        super().__init__(address if votes else None, [peer for peer in peers if peer != address], settings)
-        self.roster = Roster()
+        logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # it logs tracebacks for what it retries
         try:
-            self.waitBinded()
-        except SyncObjException as error:
+            transport = MemberTransport(address if votes else "", others, key)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
             raise OSError(f"The port of {address} is in use, by another program or because this member already runs.") from error
+        self.roster = Roster()
+        super().__init__(address if votes else None, others, settings, transport=transport)
+        self.addOnTickCallback(transport.poll)
 
     @property
     def has_majority(self) -> bool:

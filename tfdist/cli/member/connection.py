@@ -1,0 +1,74 @@
+"""An encrypted connection between two members."""
+
+import contextlib
+import hmac
+import itertools
+import socket
+import struct
+import time
+from collections.abc import Iterator
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tfdist.errors import CommunicationError
+
+MAX_BYTES = 2**22
+_MAX_UNSENT_BYTES = 4 * MAX_BYTES
+_LENGTH = struct.Struct("!I")
+_HEARTBEAT_S, _SILENCE_S = 0.5, 3.0
+
+
+class Connection:
+    """Length-prefixed messages under AES-GCM, with heartbeats; no method blocks.
+
+    Its key derives from the handshake's `hello`, which has a random part. The client numbers its messages with even nonces and the
+    server with odd ones, so none can be replayed or reflected.
+    """
+
+    def __init__(self, connection: socket.socket, key: bytes, hello: bytes, *, is_server: bool) -> None:
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket, self._cipher = connection, AESGCM(hmac.digest(key, b"session" + hello, "sha256"))
+        self._sent, self._received = itertools.count(int(is_server), 2), itertools.count(int(not is_server), 2)
+        self._outgoing, self._incoming = bytearray(), bytearray()
+        self._sent_s = self._received_s = time.monotonic()
+
+    def send(self, data: bytes) -> bool:
+        """Queues a message for `poll`, unless too many are waiting; Raft repeats what is lost."""
+        if len(self._outgoing) > _MAX_UNSENT_BYTES:
+            return False
+        encrypted = self._cipher.encrypt(next(self._sent).to_bytes(12, "big"), data, None)
+        self._outgoing += _LENGTH.pack(len(encrypted)) + encrypted
+        self._sent_s = time.monotonic()
+        return True
+
+    def poll(self) -> Iterator[bytes]:
+        """Yields the messages that have arrived, then sends; raises `OSError` if the peer is gone, silent or garbled."""
+        now_s = time.monotonic()
+        with contextlib.suppress(BlockingIOError):
+            if not (part := self.socket.recv(2**16)):
+                raise CommunicationError("The member has closed the connection.")
+            self._incoming += part
+            self._received_s = now_s
+        if now_s - self._received_s > _SILENCE_S:
+            raise CommunicationError("The member is silent.")
+        yield from filter(None, iter(self._next_message, None))
+        if now_s - self._sent_s > _HEARTBEAT_S:
+            self.send(b"")
+        with contextlib.suppress(BlockingIOError):
+            if self._outgoing:
+                del self._outgoing[: self.socket.send(self._outgoing)]
+
+    def _next_message(self) -> bytes | None:
+        length = _LENGTH.unpack_from(self._incoming)[0] if len(self._incoming) >= _LENGTH.size else 0
+        if length > MAX_BYTES:
+            raise CommunicationError(f"A member's message may have {MAX_BYTES} bytes.", length=length)
+        if len(self._incoming) < (end := _LENGTH.size + length):
+            return None
+        encrypted = bytes(self._incoming[_LENGTH.size : end])
+        del self._incoming[:end]
+        try:
+            return self._cipher.decrypt(next(self._received).to_bytes(12, "big"), encrypted, None)
+        except InvalidTag as error:
+            raise CommunicationError("A member's message was changed or repeated on its way.") from error
