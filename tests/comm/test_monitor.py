@@ -4,6 +4,7 @@ import contextlib
 import threading
 import time
 
+import numpy as np
 import pytest
 
 from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
@@ -37,6 +38,8 @@ def run(monkeypatch):
     monkeypatch.setattr(TcpControlPlane, "abort", lambda self: run.aborted.set())
     for name, value in {"_POLL_S": 0.01, "_FLUSH_S": 0, "_ANSWER_S": 0.5, "_DEFAULT_TIMEOUT_S": 0.3}.items():
         monkeypatch.setattr(monitor, name, value)
+    monkeypatch.setattr(monitor, "_INTERRUPT_S", 0.3)
+    monkeypatch.setattr(monitor, "_ABORT_S", 0.5)
     return run
 
 
@@ -99,6 +102,83 @@ def test_a_rank_that_computes_before_it_raises_alike_is_not_aborted(run, monkeyp
 
     monkeypatch.setenv(STALL_TIMEOUT, "0")
     run(work)
+    assert not run.aborted.is_set()
+
+
+@pytest.mark.parametrize("can_block", [False, True])
+def test_a_graph_is_aborted_only_if_it_can_block_however_long_the_failed_step_took(run, monkeypatch, caplog, can_block):
+    def work(coordinator, rank):
+        coordinator.monitor.graphs_can_block = can_block
+        with contextlib.suppress(KeyError), coordinator.monitor.watching("fit", lambda error: True):
+            coordinator.monitor._idle_s = 100.0
+            quick_execute(0 if rank else 1)
+            raise KeyError("boom")
+        have_raised.wait(5)
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    monkeypatch.setattr(monitor, "_ABORT_S", 0.1)
+    have_raised = threading.Barrier(3)
+    assert run(work) == [None] * 3
+    assert run.aborted.is_set() == ("failed (KeyError: 'boom')" in caplog.text) == can_block
+
+
+def test_ranks_that_wait_within_a_step_raise_and_none_takes_another(run, monkeypatch):
+    def work(coordinator, rank):
+        transport = TcpTransport(coordinator._control._transport._mesh, interrupt=coordinator.monitor.interrupt)
+        tensors, reason = TcpControlPlane(transport.among([[0, 1, 2]])), "rank 1 left (KeyError: 'boom')"
+        expected = pytest.raises(KeyError) if rank == 1 else refused(RankMismatchError, ranks=reason)
+        with expected, coordinator.monitor.watching("fit", lambda error: True):
+            coordinator.barrier("step")
+            if rank == 1:
+                raise KeyError("boom")
+            tensors.all_reduce_array(np.ones(3))
+        have_raised.wait(5)
+        with refused(RankMismatchError, ranks=reason):
+            coordinator.barrier("step")
+        coordinator.leave()
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    monkeypatch.setattr(monitor, "_ABORT_S", 3)
+    have_raised = threading.Barrier(3)
+    assert run(work) == [None] * 3
+    assert not run.aborted.is_set()
+
+
+@pytest.mark.parametrize("readers", [[0], [0, 2]])
+def test_a_rank_in_a_request_raises_and_all_can_fit_again(run, monkeypatch, readers):
+    def work(coordinator, rank):
+        for _ in range(2):
+            expected = pytest.raises(KeyError) if rank == 1 else pytest.raises(RankMismatchError, match=r"1 left \(KeyError")
+            with expected, fit(coordinator):
+                coordinator.barrier("step")
+                if rank == 1:
+                    raise KeyError
+                coordinator.request("weights") if rank in readers else coordinator.barrier("step")
+            have_raised.wait(5)
+        return coordinator.barrier("step", 1), coordinator.is_any_preempted
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    have_raised = threading.Barrier(3)
+    assert run(work) == [(3, False)] * 3
+
+
+def test_a_failed_rank_may_finish_its_checkpoint_after_the_others_have_raised(run, monkeypatch):
+    def work(coordinator, rank):
+        with contextlib.suppress(KeyError, RankMismatchError), fit(coordinator) as announce:
+            if rank == 0:
+                announce(KeyError())
+                have_raised.wait(5)
+                time.sleep(1)
+                raise KeyError
+            coordinator.barrier("step")
+        if rank:
+            have_raised.wait(5)
+        coordinator._leave_or_abort()
+
+    monkeypatch.setenv(STALL_TIMEOUT, "0")
+    monkeypatch.setattr("tfdist.comm.coordinator._LEAVE_AFTER_ERROR_S", 0.5)
+    have_raised = threading.Barrier(3)
+    assert run(work) == [None] * 3
     assert not run.aborted.is_set()
 
 

@@ -12,7 +12,7 @@ SIGNALLED = """
 fit(model := create(), CheckpointAndResume("saved"), at(2, {ranks}, lambda: signal.raise_signal(signal.SIGTERM)))
 print("finished with", strategy.size, int(model.optimizer.iterations))
 """
-IN_STEP = """
+HOOKED = """
 is_due = []
 def hook(values):
     if is_due:
@@ -22,7 +22,18 @@ def hook(values):
 @tf.custom_gradient
 def hooked(values):
     return values, lambda slope: tf.ensure_shape(tf.numpy_function(hook, [slope], tf.float32), slope.shape)
-model = create(keras.layers.Dense(4096, kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel))))
+def create_hooked(*widths):
+    first = keras.layers.Dense(widths[0], kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel)))
+    return create(first, *map(keras.layers.Dense, widths[1:]))
+def fail():
+    pathlib.Path("failed").touch()
+    raise ValueError("boom")
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.1)
+"""
+IN_STEP = f"""{HOOKED}
+model = create_hooked(4096)
 try:
     fit(model, at(3, [1], lambda: is_due.append(True)))
 except Exception:
@@ -93,15 +104,78 @@ def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
 
 
 @pytest.mark.rest
-@pytest.mark.parametrize("options", ["mpirun -np 2"])
-def test_an_error_that_is_caught_within_a_step_ends_the_job(tmp_path, options):
-    code, output = run_job(tmp_path, options, IN_STEP.format(action="raise ValueError"))
+@pytest.mark.parametrize("options", ["horovodrun -np 2"])
+def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(tmp_path, options):
+    notes_exit = "os._exit = lambda code, end=os._exit: pathlib.Path(f'ended {rank}').touch() or end(code)"
+    code, output = run_job(tmp_path, options, notes_exit + IN_STEP.format(action="fail()"))
     assert code, output
-    assert "Rank 1 failed (InvalidArgumentError" in output, output
+    assert re.search(r"Rank 1 failed \(InvalidArgumentError.*boom", output), output
+    assert (tmp_path / "ended 0").stat().st_mtime - (tmp_path / "failed").stat().st_mtime < 5
 
 
 @pytest.mark.rest
-@pytest.mark.parametrize("options", ["mpirun -np 2", ELASTIC[0]])
+@pytest.mark.parametrize("options", ["mpirun -np 2", "tensorflow -np 2"])
+def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(tmp_path, options):
+    script = """
+from tfdist.pipeline import PipelineModel
+for number, widths in enumerate([(4,), (600, 600, 600), ()]):  # one small message, buckets in the background, a pipeline
+    tf.distribute.experimental_set_strategy(None)
+    with tfdist.HierarchicalStrategy(pipelined=False if widths else 2).scope():
+        model = create_hooked(*widths) if widths else create(keras.layers.Dense(4), keras.layers.Dense(4, activation=hooked))
+        model = model if widths else PipelineModel(model, schedule="gpipe", microbatches=1, balance=[1, 2])
+        model.compile("sgd", "mse")
+    writer = keras.callbacks.Callback()
+    writer.on_fit_exit = lambda: rank and wait_for(f"raised {number}")
+    try:
+        fit(model, writer, at(3, [1], lambda: is_due.append(True)))
+    except tf.errors.InvalidArgumentError if rank else tfdist.RankMismatchError as error:
+        print("raised", "boom" in str(error), time.time() - os.path.getmtime("failed") < 5)
+    pathlib.Path(f"raised {number}").touch()
+    is_due.clear()
+    try:
+        fit(model)
+    except tfdist.RankMismatchError as error:
+        print("refused", "boom" in str(error))
+"""
+    code, output = run_job(tmp_path, options, HOOKED.format(action="fail()") + script)
+    assert code == 0, output
+    assert output.count("raised True True") == output.count("refused True") == 3, output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("options", ["mpirun -np 5 --min-np 2 --drop-slow-s 60"])
+def test_elastic_mpi_continues_without_ranks_that_catch_an_error_stop_or_die_within_a_step(tmp_path, options):
+    script = """
+def stop():
+    pathlib.Path("stopped").write_text(str(os.getpid()))
+    os.kill(os.getpid(), signal.SIGSTOP)
+actions = {1: fail, 2: stop, 3: lambda: os.kill(os.getpid(), signal.SIGKILL)}
+model, mesh = create_hooked(600, 600, 600), strategy.extended.group._backend.members.mesh
+assert mesh.patience_s == 60
+start, hurry = model.get_weights(), at(3, range(5), lambda: setattr(mesh, "patience_s", 2.5))  # after tracing
+def train(*callbacks):
+    model.set_weights(start)
+    model.fit(x, x[:, :1], batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return np.concatenate([each.ravel() for each in model.get_weights()])
+try:
+    found = train(hurry, at(2 * rank, actions, lambda: is_due.append(True)))
+except tf.errors.InvalidArgumentError:
+    wait_for("finished")
+else:
+    mesh.patience_s = 60
+    if rank == 0:
+        os.kill(int(pathlib.Path("stopped").read_text()), signal.SIGCONT)
+    print(f"finished with {strategy.size} {np.abs(train() - found).max() < 1e-6}")
+    pathlib.Path("finished").touch()
+"""
+    code, output = run_job(tmp_path, options, HOOKED.format(action="actions[rank]()") + script)
+    assert code == 0, output
+    assert output.count("finished with 2 True") == 2, output
+    assert re.search(r"(?s)Lost rank 1.*Evicting stragglers after 2.5 s: rank 2.*Lost rank 3", output), output
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("options", ["mpirun -np 2", *ELASTIC])
 def test_an_error_that_is_caught_does_not_keep_the_others_waiting(tmp_path, options):
     script = """
 model, released = create(), pathlib.Path("released")

@@ -163,9 +163,9 @@ def choose(job: Job, launcher: str) -> str:
     if job.min_processes and launcher not in ("tensorflow", "mpirun"):
         message = "This launcher stops all processes when one is lost: omit --launcher."
         raise InvalidArgumentError(message, launcher=launcher, min_np=job.min_processes)
-    if launcher == "mpirun" and (job.max_processes or job.patience_s):
-        message = "mpirun survives lost workers, but cannot add or drop any: omit --launcher, or --max-np and --drop-slow-s."
-        raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes, drop_slow_s=job.patience_s)
+    if launcher == "mpirun" and job.max_processes:
+        message = "mpirun survives lost workers, but cannot add any: omit --launcher or --max-np."
+        raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes)
     if job.has_ipv6 and launcher != "tensorflow":
         message = "This launcher takes no IPv6 addresses: use host names, or omit --launcher."
         raise InvalidArgumentError(message, launcher=launcher, hosts=job.hosts)

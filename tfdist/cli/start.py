@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from tfdist.cli.hosts import split_host
 from tfdist.cli.signals import GRACE_PERIOD_S
-from tfdist.cluster.launch import KEY, MIN_RANKS
+from tfdist.cluster.launch import KEY, MIN_RANKS, PATIENCE
 from tfdist.errors import InvalidArgumentError
 
 # Prefixes of the variables that are forwarded to other hosts; horovodrun forwards the whole environment itself.
@@ -134,6 +134,7 @@ def command(
         return [program, "--disable-cache", *_set_options(options), *script], {}
     variables = {name: "1" for name in ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM") if root}
     variables |= {MIN_RANKS: str(job.min_processes)} if job.min_processes else {}
+    variables |= {PATIENCE: str(job.patience_s)} if job.patience_s else {}
     # Open MPI ties a process to one core where there are few of them, and TensorFlow's threads would share it.
     options = {"--with-ft": job.min_processes and "ulfm", "-np": job.size, "--map-by": ":OVERSUBSCRIBE", "--bind-to": "none"}
     argv = [program, *_set_options(options | {"--host": hosts})]

@@ -17,8 +17,8 @@ import numpy as np
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.settings import differences
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.health.consistency import are_equal, mismatch, terms
-from tfdist.comm.health.monitor import describe_error, Monitor, Wait
+from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, terms
+from tfdist.comm.health.monitor import Monitor, Wait
 from tfdist.errors import RankMismatchError
 
 _log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 _LEAVE_AFTER_ERROR_S = 10.0
 _EXIT_DELAY_S = 1.0
 _POLL_S = 0.2
-_LEAVING = 2**32  # more than there are ranks, so that one integer counts both the present and the leaving ones
+_LEAVING, _FAILED = 2**21, 2**42  # one integer counts the present ranks, the leaving ones, and those that stay after a failure
 _PREEMPTED, _REQUEST = 2**21, 2**42  # likewise for join requests, preempted ranks and those of `request`
 _coordinators: list["Coordinator"] = []  # process-wide, as `sys.excepthook` is, which reports to them
 
@@ -158,11 +158,13 @@ class Coordinator:
         purpose_terms = terms(f"{leaves} {text}")
         data_terms = (1, *terms(str(fingerprint))) if fingerprint else (0, 0, 0, 0, 0)
         asks = (not leaves and self.has_join_request()) + self.is_preempted * _PREEMPTED + is_request * _REQUEST
-        local = np.array([value, 1 + leaves * _LEAVING, asks, *purpose_terms, *data_terms], np.int64)
+        interrupt = self.monitor.interrupt
+        state = 1 + leaves * _LEAVING + bool(stays or interrupt.reason) * _FAILED
+        local = np.array([value, state, asks, *purpose_terms, *data_terms], np.int64)
         try:
             while True:
                 total, present, all_asks, *sums = self._communicate(local.copy(), text, reduces=True).tolist()
-                if all_asks < _REQUEST:
+                if all_asks < _REQUEST or present >= _FAILED:
                     break
                 self.serve(self._gather_texts(text if is_request else ""))
                 if is_request:
@@ -170,8 +172,12 @@ class Coordinator:
                 self.monitor.resume_barrier(wait)
         finally:
             self.monitor.exit_barrier()
-        leaving, count = divmod(present, _LEAVING)  # a rank may have been lost since
-        self.is_any_preempted, self.has_join_requests = map(bool, divmod(all_asks, _PREEMPTED))
+        self.monitor.num_barriers += is_request  # refused, it has ended the others' barrier
+        leaving, count = divmod(present % _FAILED, _LEAVING)  # a rank may have been lost since
+        self.is_any_preempted, self.has_join_requests = map(bool, divmod(all_asks % _REQUEST, _PREEMPTED))
+        if present >= _FAILED and not leaving:
+            interrupt.reason = max(self._gather_texts(interrupt.reason))
+            interrupt.check()
         if not are_equal(sums[:4], count) and leaving < count:
             texts = self._gather_texts(text)
             left, stayed = self._communicate(np.array([[leaves, stays]]), text).T
@@ -225,7 +231,7 @@ class Coordinator:
     def _leave_at_exit(self) -> None:
         # A launcher ends the job at the first failure, which should be that of the rank with the cause. That rank may still be
         # waiting for this one to leave, so the delay comes last.
-        delay_s = _EXIT_DELAY_S * self._peer_has_left
+        delay_s = _EXIT_DELAY_S * bool(self._peer_has_left or self.monitor.interrupt.reason)
         if self._failure:
             self._leave_or_abort()
         else:
@@ -236,7 +242,11 @@ class Coordinator:
         # After an error the others may be in a step that this rank will never finish: then they never reach the barrier.
         thread = threading.Thread(target=self.leave, args=(self._failure,), daemon=True)
         thread.start()
-        thread.join(_LEAVE_AFTER_ERROR_S)
+        end_s, limit_s = time.monotonic() + _LEAVE_AFTER_ERROR_S, time.monotonic() + self.monitor.timeout_s
+        while thread.is_alive() and time.monotonic() < end_s:
+            thread.join(_POLL_S)
+            if self.monitor.unwinding:  # aborting would lose the checkpoint that a rank is writing
+                end_s = min(time.monotonic(), limit_s) + _LEAVE_AFTER_ERROR_S
         if thread.is_alive():
             _log.error("Rank %d failed (%s) while the others wait in a step; aborting the job.", self._control.rank, self._failure)
             self._control.abort()

@@ -25,7 +25,7 @@ _strategy_numbers = itertools.count()  # the strategies of a process share its m
 class Departures:
     """Removes ranks that are preempted, stall or fail, and ends the job with a true exit code.
 
-    `position` returns the number of the current `fit`, and of the committed operations. MPI cannot evict a living rank.
+    `position` returns the number of the current `fit`, and of the committed operations.
     """
 
     def __init__(
@@ -36,10 +36,10 @@ class Departures:
         position: Callable[[], tuple[int, int]],
         min_ranks: Callable[[], int | None],
         *,
-        can_evict: bool,
+        is_mpi: bool,
     ) -> None:
         self._members, self._mesh, self._group, self._coordinator = members, members.mesh, group, coordinator
-        self._position, self._min_ranks, self._can_evict = position, min_ranks, can_evict
+        self._position, self._min_ranks, self._is_mpi = position, min_ranks, is_mpi
         self._has_trained = self._limits_stalls = self._has_raised = self._has_left = False
         self._strategy_number = next(_strategy_numbers)
         atexit.register(self._exit)
@@ -51,10 +51,9 @@ class Departures:
 
     def limit_stalls(self) -> None:
         """From the first step of a `fit` on, evicts ranks that stall or have raised; before it, one may be working alone."""
-        if self._can_evict:
-            self._mesh.failed_ranks = self._failed_ranks
-            if self._mesh.patience_s == math.inf:
-                self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
+        self._mesh.failed_ranks = self._failed_ranks
+        if self._mesh.patience_s == math.inf:
+            self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
 
     def end_fit(self, *, completed: bool) -> None:
         self._has_trained, self._mesh.failed_ranks = completed, lambda age_s: []
@@ -82,13 +81,14 @@ class Departures:
     def _saves(self) -> bool:
         return self._has_trained and self._group.rank == 0  # the script saves the model, which the other ranks cannot see
 
-    def remove_preempted(self) -> bool:
-        """See `Recovery.remove_preempted`; all ranks call it between two steps."""
+    def remove_preempted(self, hand_over: Callable[[bool], None] = lambda leaves: None) -> bool:
+        """See `Recovery.remove_preempted`; all ranks call it between two steps, and then `hand_over` before any leaves."""
         time.sleep(_SIGNAL_SKEW_S)
         leaves = self._coordinator.is_preempted
         remaining = self._coordinator.barrier("count the preempted ranks", not leaves)
         if remaining < (self._min_ranks() or 1):
             return False
+        hand_over(leaves)
         if leaves:
             _log.warning("Rank %d is preempted, and leaves the job to the other %d.", self._group.rank, remaining)
             self._mesh.leave_group()
@@ -116,8 +116,8 @@ class Departures:
             if self._saves():
                 record_outcome("saved", only_after="saving")
             self._mesh.leave_group()
-        elif not self._can_evict and (self._has_left or (self._has_raised and self._do_others_continue())):
-            # Open MPI reports a rank as lost if it is killed or exits with 0; after any other code, the others hang.
+        elif self._is_mpi and (self._has_left or self._mesh.is_evicted() or (self._has_raised and self._do_others_continue())):
+            # Open MPI reports a rank as lost only if it is killed or exits with 0.
             _flush()
             if not self._has_left:
                 signal.raise_signal(signal.SIGKILL)
@@ -130,7 +130,8 @@ class Departures:
         """Whether some rank stays in the `fit` that has raised here."""
         fit = [self._strategy_number, self._position()[0]]
         for _ in range(round(_FAIL_ALIKE_S / _POLL_S)):
-            self._mesh.is_evicted()  # reads their messages
+            if self._mesh.is_evicted():  # also reads their messages
+                return True
             if self._mesh._watched.keys() <= {rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit}:
                 return False
             time.sleep(_POLL_S)

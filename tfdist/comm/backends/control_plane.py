@@ -7,6 +7,7 @@ import socket
 
 import numpy as np
 
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 
 AWAKE_S = 1e-3
@@ -21,10 +22,12 @@ class ControlPlane(abc.ABC):
     Attributes:
         rank: This process's rank, from 0.
         size: The number of processes.
+        tensor_interrupt: That of the backend which came with it, if any; barriers are never interrupted.
     """
 
     rank: int
     size: int
+    tensor_interrupt: Interrupt | None = None
 
     @abc.abstractmethod
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:

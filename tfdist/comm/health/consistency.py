@@ -1,12 +1,15 @@
 """Whether all ranks have the same purpose, and the error if not."""
 
 import functools
+import re
 import zlib
 from collections.abc import Sequence
 
 import numpy as np
 
 from tfdist.errors import RankMismatchError
+
+_PREAMBLE = re.compile(r"$|\s(?!\s*\(0\))|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error")
 
 
 def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
@@ -20,6 +23,17 @@ def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
         "callbacks that stop training, such as EarlyStopping, to all ranks.",
         ranks="; ".join(gone + present),
     )
+
+
+def describe_error(error: BaseException) -> str:
+    r"""An error in one short line, for other ranks; TensorFlow gives the cause only after the stack that built the operation.
+
+    Example:
+        >>> describe_error(OSError("Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\nNo memory\nat all"))
+        'OSError: No memory'
+    """
+    lines = (line for line in str(error).splitlines() if not _PREAMBLE.match(line))
+    return f"{type(error).__name__}: {next(lines, str(error)).strip()}".splitlines()[0][:400]
 
 
 @functools.lru_cache(maxsize=64)

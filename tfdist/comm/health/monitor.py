@@ -13,16 +13,19 @@ from typing import NamedTuple
 
 from tfdist.cluster.launch import STALL_TIMEOUT, timeout_s
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_messages import Message
 from tfdist.comm.health.activity import Activity, find_activity, running_function, stalled_ranks, Status
-from tfdist.errors import RankMismatchError
+from tfdist.comm.health.consistency import describe_error
+from tfdist.errors import CompilationError, RankMismatchError
 
 _log = logging.getLogger(__name__)
 
 _DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
 _WARN_AFTER_S = 60.0
 _ANSWER_S = 3.0
+_INTERRUPT_S, _ABORT_S = 2.5, 3.3  # until then a rank may be only slower than the failed one, and about to raise alike
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
 _MAX_NAMED = 8
@@ -44,7 +47,7 @@ class _Failure(NamedTuple):
     steps: int
     reason: str
     in_step: bool
-    idle_s: float
+    compile_s: float
 
 
 class Monitor:
@@ -54,12 +57,15 @@ class Monitor:
     no progress    a waiting rank asks all for their status, and names those that are silent or busy
     fit raises     that rank tells all how far it came. Ranks that raise alike never get further; one that does, and waits
                      in a barrier      has the failed rank `release` it, and raises; the job stays usable
-                     within a step     aborts the job, since half a collective cannot be undone
+                     within a step     interrupts its transports, and raises; so do all later barriers
+                     in a library      aborts the job, since a collective of Horovod or NCCL cannot be interrupted
     ```
 
     Attributes:
         mailbox: None until the first barrier, and in elastic jobs.
         num_barriers: How many this rank has entered.
+        graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like computing.
+        unwinding: The ranks that have failed but are still in `fit`, as to finish a checkpoint.
     """
 
     def __init__(self, control: ControlPlane, release: Callable[[int, str], None], *, is_elastic: bool) -> None:
@@ -67,6 +73,7 @@ class Monitor:
         self.timeout_s = timeout_s(os.environ, STALL_TIMEOUT, _DEFAULT_TIMEOUT_S) or math.inf
         self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
         self.mailbox: Mailbox | None = None
+        self.interrupt, self.graphs_can_block, self.unwinding = control.tensor_interrupt or Interrupt(), True, set[int]()
         self.waiting: Wait | None = None
         self.num_barriers = self._steps = self._finished_steps = 0  # steps since the last barrier, and in this `fit`
         self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
@@ -89,10 +96,21 @@ class Monitor:
         self._thread.join(_ANSWER_S)
 
     @contextlib.contextmanager
-    def watching(self, method: str, is_in_step: Callable[[BaseException], bool]) -> Iterator[None]:
-        """The context of a Keras method; `is_in_step` says whether an error may have left a step's collectives unfinished."""
+    def watching(self, method: str, is_in_step: Callable[[BaseException], bool]) -> Iterator[Callable[[BaseException], None]]:
+        """The context of a Keras method; yields a function that announces its error before the context ends.
+
+        `is_in_step` says whether an error may have left a step's collectives unfinished.
+        """
+
+        def announce(error: BaseException) -> None:
+            if self._method == "fit" and self.mailbox is not None:
+                self._method, self._reason = "", describe_error(error)
+                compile_s = self._idle_s if isinstance(error, CompilationError) else 0.0
+                failure = _Failure(self._fit, self.num_barriers, self._steps, self._reason, is_in_step(error), compile_s)
+                self._outgoing.append({"failed": failure})
+
         if self._method:
-            yield
+            yield lambda error: None
             return
         if method == "fit":
             self._fit = [self.num_barriers, self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0]
@@ -100,12 +118,10 @@ class Monitor:
         self._note_progress()
         self._method, self._have_all_entered, self._training_thread = method, False, threading.get_ident()
         try:
-            yield
+            yield announce
         except BaseException as error:
-            if method == "fit" and self.mailbox is not None:
-                self._reason = describe_error(error)
-                failure = _Failure(self._fit, self.num_barriers, self._steps, self._reason, is_in_step(error), self._idle_s)
-                self._outgoing.append({"failed": failure})
+            announce(error)
+            self._outgoing.extend([{"unwound": True}] if self.mailbox else [])
             raise
         finally:
             self._method = ""
@@ -199,6 +215,9 @@ class Monitor:
                 self._statuses[rank] = Status(*status)
             case {"failed": failure}:
                 self._failures = {**self._failures, rank: _Failure(*failure)}  # the training thread may be iterating
+                self.unwinding.add(rank)
+            case {"unwound": _}:
+                self.unwinding.discard(rank)
             case {"release": number, "fit": self._fit}:
                 self._release(number, self._reason)
             case {"stop": step, "fit": self._fit}:
@@ -211,16 +230,20 @@ class Monitor:
         number, wait = self.num_barriers, self.waiting  # read first, or they might be of the next `fit`
         failures = self._current_failures()
         if wait is not None:
+            self._stuck_s += _POLL_S * bool(failures)
+            number += wait.is_request  # it is served in the next barrier, which the failed rank's script may soon enter
             for rank, failure in failures:
-                if number > failure.barriers and not wait.is_request:
+                if number > failure.barriers and (not wait.is_request or self._stuck_s > _INTERRUPT_S):
                     self._send({"release": number, "fit": failure.fit}, rank)
         elif needed := [(rank, each) for rank, each in failures if each.in_step or self._is_past(each)]:
             self._note_calls()
             (rank, failure), activity = needed[0], self._status().activity
-            is_stuck = activity == Activity.WAITING or (activity == Activity.GRAPH and failure.in_step)
+            is_stuck = activity == Activity.WAITING or (activity == Activity.GRAPH and failure.in_step and self.graphs_can_block)
             self._stuck_s = self._stuck_s + _POLL_S if is_stuck else 0.0
-            # A graph may only be slower, and about to fail alike: it gets twice the time that the failed one took.
-            if self._stuck_s > max(_ANSWER_S, failure.idle_s if activity == Activity.GRAPH else 0):
+            if self._stuck_s > _INTERRUPT_S and activity == Activity.WAITING and not self.interrupt.reason:
+                self.interrupt.reason = f"rank {rank} left ({failure.reason})"
+            # What does not compile fails on all ranks, so these get twice the time that the first one took.
+            elif self._stuck_s > max(_ABORT_S, failure.compile_s if activity == Activity.GRAPH else 0):
                 self._abort(f"Rank {rank} failed ({failure.reason}) while the others wait in a step; aborting the job.")
 
     def _check_stall(self) -> None:
@@ -266,8 +289,3 @@ class Monitor:
         self._stopped.set()
         time.sleep(_FLUSH_S)
         self._control.abort()
-
-
-def describe_error(error: BaseException) -> str:
-    """An error in one short line, for other ranks."""
-    return f"{type(error).__name__}: {error}".splitlines()[0][:400]

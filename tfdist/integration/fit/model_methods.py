@@ -73,26 +73,31 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
             strategy.preflight.before_train_on_batch(call)
         if given.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):
             given.arguments["verbose"], call.is_silenced = 0, True
-        is_our_fit, completed = name == "fit" and is_ours(strategy), False
-        with _supervised(call):
+        is_our_fit = name == "fit" and is_ours(strategy)
+        with _supervised(call) as announce:
             if is_our_fit:
                 strategy.preflight.before_fit(given.arguments)
-            with within(call):
+            with within(call), contextlib.ExitStack() as files:
                 try:
-                    with _explaining_errors(strategy), file_callbacks_once(call):
+                    with _explaining_errors(strategy):
+                        files.enter_context(file_callbacks_once(call))
                         result = method(*given.args, **given.kwargs)
-                    completed = True
-                    return result
-                finally:
+                        files.close()
+                except BaseException as error:
+                    announce(error)  # before the files close, which waits for a checkpoint that is being written
                     if is_our_fit:
-                        strategy.preflight.after_fit(self, completed=completed)
+                        strategy.preflight.after_fit(self, completed=False)
+                    raise
+                if is_our_fit:
+                    strategy.preflight.after_fit(self, completed=True)
+        return result
 
     return run
 
 
 @contextlib.contextmanager
-def _supervised(call: Call) -> Iterator[None]:
-    """Watches a method for stalled and failed ranks, and a `fit` for preemption too."""
+def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
+    """Watches a method for stalled and failed ranks, and a `fit` for preemption too; yields what `Monitor.watching` does."""
     strategy = call.model.distribute_strategy
 
     def is_in_step(error: BaseException) -> bool:
@@ -101,12 +106,15 @@ def _supervised(call: Call) -> Iterator[None]:
         return isinstance(error, CompilationError) or bool(call.model.run_eagerly)
 
     with contextlib.ExitStack() as stack:
+        announce = None
         if is_ours(strategy):
-            stack.enter_context(strategy._coordinator.monitor.watching(call.method, is_in_step))
+            monitor, backend = strategy._coordinator.monitor, runner_of(strategy).group._global_executor._backend
+            monitor.graphs_can_block = backend.transport is None or backend is not backend.host
+            announce = stack.enter_context(monitor.watching(call.method, is_in_step))
         if call.method == "fit":
             coordinator = strategy._coordinator if is_ours(strategy) else Coordinator(LocalControlPlane())
             stack.enter_context(PreemptionHandler(call, coordinator).running())
-        yield
+        yield announce or (lambda error: None)
 
 
 @contextlib.contextmanager
@@ -120,6 +128,8 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
         runner = runner_of(strategy)
         if mismatch := runner.group.mismatch_in(error.message):
             raise mismatch.with_traceback(None) from None
+        if "RankMismatchError" in error.message:
+            strategy._coordinator.monitor.interrupt.check()
         if is_compiler_failure(error):
             message = "XLA has failed to compile the step; the error above says why. Compile the model with jit_compile=False."
             raise CompilationError(message, error=type(error).__name__) from error

@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.mesh import Mesh
@@ -64,14 +65,19 @@ class HorovodControlPlane(ControlPlane):
 
 def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, HorovodControlPlane]:
     """One for barriers and one for tensors: a rank may announce its exit while the others wait for it in an all-reduce."""
+    interrupt = Interrupt()
 
     @functools.cache
     def control_planes() -> tuple[TcpControlPlane | None, TcpControlPlane | None]:
         """Both at once, so that all ranks open them in the same order."""
         mesh = _connect(hvd, hvd.rank(), hvd.size())
-        return (None, None) if mesh is None else (TcpControlPlane(TcpTransport(mesh)), TcpControlPlane(TcpTransport(mesh)))
+        if mesh is None:
+            return None, None
+        return TcpControlPlane(TcpTransport(mesh)), TcpControlPlane(TcpTransport(mesh, interrupt=interrupt))
 
-    return HorovodControlPlane(hvd, lambda: control_planes()[0]), HorovodControlPlane(hvd, lambda: control_planes()[1])
+    control = HorovodControlPlane(hvd, lambda: control_planes()[0])
+    control.tensor_interrupt = interrupt
+    return control, HorovodControlPlane(hvd, lambda: control_planes()[1])
 
 
 @functools.cache

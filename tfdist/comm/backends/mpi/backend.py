@@ -9,6 +9,7 @@ import numpy as np
 
 from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.mpi.control_plane import MpiControlPlane
 from tfdist.comm.backends.mpi.transport import ElasticMpiTransport, MpiTransport
@@ -27,6 +28,7 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
     """Creates the control plane and the backend, for processes started by `mpirun` or `srun --mpi=pmix`."""
     mpi = _import_mpi()
     control = MpiControlPlane(mpi.COMM_WORLD.Dup())
+    interrupt = control.tensor_interrupt = Interrupt()
     # Tensors use their own communicator: a rank may announce its exit while the others wait for it in an all-reduce.
     comm = mpi.COMM_WORLD.Dup()
     _warn_of_core_binding(control.rank)
@@ -37,7 +39,8 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
         return total
 
     # So do point-to-point messages, since plans run in another thread.
-    return control, HostBackend("mpi", MpiControlPlane(comm), MpiTransport(mpi, mpi.COMM_WORLD.Dup()), all_reduce_array)
+    transport = MpiTransport(mpi, mpi.COMM_WORLD.Dup(), interrupt)
+    return control, HostBackend("mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array)
 
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
@@ -55,9 +58,8 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     allgather = MpiControlPlane(mpi.COMM_WORLD).all_gather_strings  # mpi4py's own for objects would unpickle
     mesh = connect_members(dataclasses.replace(launch, addresses=find_addresses(allgather)), generate_key(allgather))
     control = TcpControlPlane(TcpTransport(mesh))
-    transport = ElasticMpiTransport(mpi, mesh, control)
-    backend = HostBackend("mpi", control, transport)
-    backend.members = Membership(mesh, backend.reconnect, stop=transport.stop)
+    backend = HostBackend("mpi", control, ElasticMpiTransport(mpi, mesh))
+    backend.members = Membership(mesh, backend.reconnect)
     _warn_of_core_binding(mesh.rank)
     return control, backend
 

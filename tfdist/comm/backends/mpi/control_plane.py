@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mpi.mailbox import MpiMailbox
 from tfdist.comm.backends.mpi.transport import wait_until
 from tfdist.comm.backends.p2p.transport import as_bytes
@@ -20,8 +21,8 @@ _MAX_BYTES = 2**30  # MPI's counts have 32 bits
 class MpiControlPlane(ControlPlane):
     """Gathers and broadcasts on one MPI communicator, which nothing else uses at the same time."""
 
-    def __init__(self, comm: MPI.Intracomm) -> None:
-        self._comm = comm
+    def __init__(self, comm: MPI.Intracomm, interrupt: Interrupt | None = None) -> None:
+        self._comm, self._interrupt = comm, interrupt
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
 
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
@@ -29,7 +30,7 @@ class MpiControlPlane(ControlPlane):
         row_bytes = int(np.prod(array.shape[1:], dtype=np.int64)) * array.itemsize
         counts = np.empty(self.size, np.int64)
         # Only this call waits for late ranks, so the blocking ones below do not spin for long.
-        wait_until(self._comm.Iallgather(np.array([len(array)], np.int64), counts).Test)
+        wait_until(self._comm.Iallgather(np.array([len(array)], np.int64), counts).Test, self._interrupt)
         gathered = np.empty((int(counts.sum()), *array.shape[1:]), array.dtype)
         if counts.sum() * row_bytes <= _MAX_BYTES:
             self._comm.Allgatherv(as_bytes(array), [as_bytes(gathered), (counts * row_bytes).tolist()])
@@ -42,7 +43,7 @@ class MpiControlPlane(ControlPlane):
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
         total = np.empty_like(array)
-        wait_until(self._comm.Iallreduce(array, total).Test, awake_s=AWAKE_S)
+        wait_until(self._comm.Iallreduce(array, total).Test, self._interrupt, awake_s=AWAKE_S)
         return total
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
+import copy
+import ctypes
 import os
-import threading
 import time
 from collections.abc import Callable, Sequence
 from types import ModuleType
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
@@ -29,8 +29,8 @@ _CHECK_INTERVAL_S = 0.005
 class MpiTransport(Transport):
     """Point-to-point messages on one MPI communicator, which nothing else uses at the same time."""
 
-    def __init__(self, mpi: ModuleType, comm: MPI.Comm) -> None:
-        self._mpi, self._comm = mpi, comm
+    def __init__(self, mpi: ModuleType, comm: MPI.Comm, interrupt: Interrupt | None = None) -> None:
+        self._mpi, self._comm, self._interrupt = mpi, comm, interrupt
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
 
     def send(self, view: np.ndarray, destination: int) -> MPI.Request:
@@ -41,86 +41,79 @@ class MpiTransport(Transport):
 
     def among(self, groups: Sequence[Sequence[int]]) -> MpiTransport:
         number, mine = next((number, ranks) for number, ranks in enumerate(groups) if self.rank in ranks)
-        return MpiTransport(self._mpi, self._comm.Split(number, list(mine).index(self.rank)))
+        return MpiTransport(self._mpi, self._comm.Split(number, list(mine).index(self.rank)), self._interrupt)
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
-        return list(wait_until(lambda: self._mpi.Request.Testsome(requests)))
+        return list(wait_until(lambda: self._mpi.Request.Testsome(requests), self._interrupt))
 
 
-class ElasticMpiTransport(MpiTransport):
-    """Point-to-point messages among the remaining ranks, by MPI's fault tolerance extension ULFM.
+class ElasticMpiTransport(Transport):
+    """Point-to-point messages among the remaining ranks; MPI's fault tolerance extension, ULFM, keeps these working after a loss.
 
-    ```
-    a rank is lost     ranks that wait for it learn so from MPI; others, from the mesh
-    revoke             all operations in flight fail, on all ranks
-    shrink             creates a communicator of the remaining ranks
-    ```
+    Each set of ranks has its own tag on one communicator. Shrinking the communicator instead would wait for every living rank,
+    also for one that is evicted because it stalls or has caught an error.
     """
 
-    def __init__(self, mpi: ModuleType, mesh: ElasticMesh, control: ControlPlane) -> None:
-        super().__init__(mpi, mpi.COMM_WORLD.Dup())
-        self._mesh, self._control, self._checked_s = mesh, control, 0.0
-        self._shrunk = 0
-        self._shrinking: concurrent.futures.Future[MPI.Comm] | None = None
+    def __init__(self, mpi: ModuleType, mesh: ElasticMesh) -> None:
+        self._mpi, self._comm, self._mesh, self._checked_s = mpi, mpi.COMM_WORLD.Dup(), mesh, 0.0
+        self._abandoned: dict[int, MPI.Request] = {}  # by id, of subgroups too; they keep buffers that MPI may still use
+        self._select(range(mesh.size))
 
-    def stop(self) -> None:
-        """Aborts the operations in flight, on all ranks."""
-        self._comm.Revoke()
+    def _select(self, ranks: Sequence[int]) -> None:
+        self._ranks, self._tag, self._failure = list(ranks), self._mesh.reserve_channel(), ""
+        self.rank, self.size = self._ranks.index(self._mesh.rank), len(ranks)
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Shrinks to the remaining ranks. If one is lost meanwhile it raises `ConnectionError`, and some may be a shrink ahead."""
-        wanted = 1 + int(self._control.all_gather_array(np.array([self._shrunk])).max())
-        while self._shrunk < wanted:
-            self._shrink()
-        self.rank, self.size = self._comm.Get_rank(), self._comm.Get_size()
-        if self.size != len(ranks):
-            self._mesh.mark_broken()
-            raise ConnectionError(f"MPI reaches {self.size} ranks, where {len(ranks)} are left.")
+        """Continues with these mesh ranks; messages in flight are lost."""
+        self._select(ranks)
+        status = self._mpi.Status()
+        for source in ranks:  # a sender holds its buffer until the message is received
+            with contextlib.suppress(self._mpi.Exception):
+                while self._comm.Iprobe(source, status=status) and status.Get_tag() < self._tag:
+                    request = self._comm.Irecv(bytearray(status.Get_count()), source, status.Get_tag())
+                    self._abandoned[id(request)] = request
+        for key, request in list(self._abandoned.items()):
+            with contextlib.suppress(self._mpi.Exception):
+                if not request.Test():
+                    request.Cancel()
+                if request.Test():
+                    del self._abandoned[key]
 
-    def _shrink(self) -> None:
-        # `Shrink` blocks until every living rank calls it, so a pending call completes after the others have reconfigured.
-        # `Ishrink` would not need a thread, but fails in Open MPI 5.0.
-        self._shrinking = self._shrinking or _run_in_daemon(self._comm.Shrink)
-        self._wait(self._shrinking.done)
-        self._comm, self._shrinking, self._shrunk = self._shrinking.result(), None, self._shrunk + 1
+    def send(self, view: np.ndarray, destination: int) -> MPI.Request:
+        return self._comm.Isend(as_bytes(view), self._ranks[destination], self._tag)
+
+    def receive(self, view: np.ndarray, source: int) -> MPI.Request:
+        return self._comm.Irecv(as_bytes(view), self._ranks[source], self._tag)
+
+    def among(self, groups: Sequence[Sequence[int]]) -> ElasticMpiTransport:
+        subgroup = copy.copy(self)
+        subgroup._select([self._ranks[index] for index in next(group for group in groups if self.rank in group)])
+        return subgroup
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
-        try:
-            return list(self._wait(lambda: self._mpi.Request.Testsome(requests)))
-        except (self._mpi.Exception, ConnectionError) as error:
-            self._mesh.mark_broken()
-            self._comm.Revoke()
-            for request in filter(None, requests):  # or MPI could write into a buffer that is reused
-                with contextlib.suppress(self._mpi.Exception):
-                    wait_until(request.Test)
-            raise ConnectionError(f"MPI has lost a rank: {error}") from error
+        end_s = time.monotonic() + self._mesh.patience_s
 
-    def _wait(self, poll: Callable[[], _Result]) -> _Result:
-        """Like `wait_until`, but periodically checks the mesh, which raises `ConnectionError` if a rank is lost."""
-
-        def check_and_poll() -> _Result:
+        def poll() -> list[int]:
+            if done := self._mpi.Request.Testsome(requests):
+                return list(done)
             if (now_s := time.monotonic()) - self._checked_s > _CHECK_INTERVAL_S:
                 self._checked_s = now_s
                 self._mesh.check_peers()
-            return poll()
+                if now_s > end_s:
+                    raise ConnectionError("A rank has kept the others waiting for too long.")
+            return []
 
-        return wait_until(check_and_poll)
-
-
-def _run_in_daemon(action: Callable[[], _Result]) -> concurrent.futures.Future[_Result]:
-    done = concurrent.futures.Future[_Result]()
-
-    def run() -> None:
         try:
-            done.set_result(action())
-        except Exception as error:
-            done.set_exception(error)
+            if not self._failure:  # else some requests have ended without their data
+                return wait_until(poll)
+        except (self._mpi.Exception, ConnectionError) as error:
+            self._failure = f"MPI has lost a rank: {error}"
+        self._mesh.mark_broken()
+        self._abandoned.update({id(request): request for request in requests if request})
+        raise ConnectionError(self._failure)
 
-    threading.Thread(target=run, daemon=True, name="tfdist-shrink").start()
-    return done
 
-
-def wait_until(poll: Callable[[], _Result], *, awake_s: float = 0) -> _Result:
+def wait_until(poll: Callable[[], _Result], interrupt: Interrupt | None = None, *, awake_s: float = 0) -> _Result:
     """Polls until the result is true: a few times at once, which suits shared memory, then with exponential backoff.
 
     MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only yields the core between polls,
@@ -136,6 +129,10 @@ def wait_until(poll: Callable[[], _Result], *, awake_s: float = 0) -> _Result:
             return answer
     sleep_s = _MIN_SLEEP_S
     while not (answer := poll()):
+        if interrupt and interrupt.reason:
+            # It holds the pending requests, whose buffers MPI may use until it is finalized, after Python has freed its objects.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(poll))
+            interrupt.check()
         time.sleep(sleep_s)
         sleep_s = min(1.5 * sleep_s, _MAX_SLEEP_S)
     return answer

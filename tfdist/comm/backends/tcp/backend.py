@@ -9,6 +9,7 @@ from typing import cast
 
 from tfdist.cluster.launch import JOINING, Launch, MIN_RANKS, PATIENCE, SILENCE, TOO_FEW
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
@@ -26,11 +27,13 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
     Raises:
         OSError: If this process's port is taken, or another process does not start in time.
     """
-    mesh = _mesh(launch)
-    backend = _create_backend(mesh)
+    mesh, interrupt = _mesh(launch), Interrupt()
+    backend = _create_backend(mesh, interrupt=interrupt)
     backend.hosts = tuple(address.rpartition(":")[0] for address in launch.addresses) if launch else ()
     # Barriers use their own connections: a rank may announce its exit while the others wait for it in an all-reduce.
-    return TcpControlPlane(TcpTransport(mesh)), backend
+    control = TcpControlPlane(TcpTransport(mesh))
+    control.tensor_interrupt = interrupt
+    return control, backend
 
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
@@ -46,9 +49,9 @@ def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
     return backend
 
 
-def _create_backend(mesh: Mesh, ranks: Sequence[int] | None = None) -> HostBackend:
+def _create_backend(mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None) -> HostBackend:
     """The control plane and the transport get separate connections, since different threads use them."""
-    return HostBackend("tcp", TcpControlPlane(TcpTransport(mesh, ranks)), TcpTransport(mesh, ranks))
+    return HostBackend("tcp", TcpControlPlane(TcpTransport(mesh, ranks, interrupt)), TcpTransport(mesh, ranks, interrupt))
 
 
 def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:

@@ -99,6 +99,11 @@ class Mesh:
             self.check_peers(missing)
             time.sleep(self.pause_s)
 
+    def reserve_channel(self) -> int:
+        """Takes the number of the next channel without opening it; all ranks call it, and get the same."""
+        self._next_channel += 1
+        return self._next_channel - 1
+
     def _find(self, rank: int, channel: int, found: dict[int, socket.socket]) -> None:
         """Picks up a new connection to a rank, replacing an old one if the rank was restarted."""
         if rank in found and _is_closed(found[rank]):

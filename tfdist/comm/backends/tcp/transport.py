@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 from tfdist.comm.backends.tcp.mesh import Mesh
 from tfdist.errors import CommunicationError
 
-_CHECK_INTERVAL_MS = 1000
+_CHECK_INTERVAL_MS = 200
 
 
 class TcpTransport(Transport):
@@ -24,12 +25,13 @@ class TcpTransport(Transport):
     Args:
         mesh: Connects the ranks, all of which create a transport at the same time.
         ranks: The ranks to connect, including this one. Defaults to all.
+        interrupt: Ends its waits.
     """
 
     awake_s = 0.0  # how long to poll before sleeping, since waking up takes as long as a short message
 
-    def __init__(self, mesh: Mesh, ranks: Sequence[int] | None = None) -> None:
-        self._mesh, self._progress_s = mesh, 0.0
+    def __init__(self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None) -> None:
+        self._mesh, self._progress_s, self._interrupt = mesh, 0.0, interrupt or Interrupt()
         self._links: dict[int, _Link] = {}
         self.connect(range(mesh.size) if ranks is None else ranks)
 
@@ -55,7 +57,7 @@ class TcpTransport(Transport):
 
     def among(self, groups: Sequence[Sequence[int]]) -> TcpTransport:
         mine = next(group for group in groups if self.rank in group)
-        return TcpTransport(self._mesh, [self._ranks[index] for index in mine])
+        return TcpTransport(self._mesh, [self._ranks[index] for index in mine], self._interrupt)
 
     def wait_some(self, requests: list[Request | None]) -> list[int]:
         self._progress_s = time.monotonic()
@@ -81,6 +83,7 @@ class TcpTransport(Transport):
         if ready:
             self._progress_s = now_s
         else:
+            self._interrupt.check()
             self._mesh.check_peers()
             if now_s - self._progress_s > self._mesh.patience_s:
                 self._mesh.mark_broken()
@@ -96,7 +99,7 @@ class TcpTransport(Transport):
             if found := poll.poll(0):
                 return found
             os.sched_yield()
-        return poll.poll(_CHECK_INTERVAL_MS)
+        return poll.poll(0 if self._interrupt.reason else _CHECK_INTERVAL_MS)
 
 
 class Request:
