@@ -19,6 +19,7 @@ from tfdist.compatibility import check_compatible, Feature
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
+from tfdist.pipeline.draining import discard, drain
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import About, Shard
 from tfdist.state.checkpoint_formats import adapt
@@ -28,7 +29,6 @@ from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
 from tfdist.state.storage import storage_at, StorageError
 from tfdist.state.training_state import shard_of, signature, training_variables
-from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of, StepRunner
 
 
@@ -97,8 +97,9 @@ class CheckpointAndResume(ControlCallback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         runner, storage = self._runner(), storage_at(self.directory)
-        check_compatible(runner.features, pipeline_features(self.model), {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
+        check_compatible(runner.features, {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
         self._begun_at, self._resumed, self._about = -1, None, {}
+        discard(self.model)
         # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
         disable_arithmetic_optimizer()
         self._script, self._writer = script_settings(running_fit()), CheckpointWriter(storage, runner.group, self.keep)
@@ -217,6 +218,7 @@ class CheckpointAndResume(ControlCallback):
         if writer is None:
             return
         self._saved, self._saved_step = self._saved if position.step else position.epoch, position.step
+        drain(self.model)
 
         def prepare() -> None:
             state = runner.state.state_dict(self.model) | best_weights(runner.group) | (overrides or {})

@@ -11,11 +11,10 @@ from tfdist._compat.optimizers.slots import reset_moments, variable_keys
 from tfdist._compat.variables import optimizers_of
 from tfdist.arguments import check_number
 from tfdist.callbacks.rate_factor import RateFactor, RateProduct
-from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import RollbackLimitError, UnsupportedError
 from tfdist.integration.fit.loop import data_position, rewind
+from tfdist.pipeline.draining import discard, drain, keep_read_ahead, loss_lag, restoring
 from tfdist.state.training_state import build_optimizer, training_variables
-from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
@@ -28,19 +27,21 @@ class _Snapshot:
 
     def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
         self._model, self.epoch, self.batch = model, epoch, batch
+        drain(model)
         product = RateProduct.of_models.get(model)
         self.rate = None if product is None else product.get_state()
         self._strategy, self._runner = model.distribute_strategy, runner_of(model.distribute_strategy)
         rate = rate_variable(model.optimizer) if has_rate_variable(model.optimizer) else None
         self._values = self._runner.state.snapshot(each for each in training_variables(model) if each is not rate)
         self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
-        self.position = None if skip_batches else data_position()
+        self.position, self.restore_read_ahead = None if skip_batches else data_position(), keep_read_ahead(model)
 
     def restore(self) -> None:
         for optimizer in self._unbuilt:  # its state was created by its first step, after the snapshot
             reset_moments(optimizer, self._strategy, None, ())
         self._runner.weights.reshard(training_variables(self._model))
-        self._runner.state.restore(self._values)
+        with restoring(self._model):
+            self._runner.state.restore(self._values)
         self._runner.compression_state.current().rescale(0.0)  # the residuals are of the gradients that diverged
 
 
@@ -107,13 +108,13 @@ class RollbackOnDivergence(RateFactor):
         # Joining workers receive these, so that they take snapshots with the others and never restore one that the others lack.
         self._snapshot_batch, self._is_new = 0, False
         # Logs are running means: the batch at which metrics were reset, the batches since, and their mean loss.
-        self._first, self._seen, self._mean = 0, 0, 0.0
+        self._first, self._seen, self._mean = 0, 0.0, 0.0
 
     def factor(self, epoch: float) -> float:
         return self.rate_factor**self.rollbacks
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
-        check_compatible(pipeline_features(self.model), {Feature.ROLLBACK: True})
+        discard(self.model)
         self.rollbacks, self._divergence = 0, Divergence(self.threshold)
         if self.rate_factor < 1:
             super().on_train_begin(logs)
@@ -128,16 +129,19 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         super().on_train_batch_begin(batch, logs)
-        is_due = self._newest is None or batch == 0 or batch - self._snapshot_batch >= self.every_steps
+        is_due = self._newest is None or batch == 0 or (batch - self._snapshot_batch >= self.every_steps and not self._is_new)
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
             self._newest = _Snapshot(self.model, self._epoch, batch, skip_batches=self.skip_batches)
             self._snapshot_batch, self._is_new = batch, True
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        loss = self._loss_of_batch(batch, logs or {})
+        measured = batch + 1 - loss_lag(self.model)
+        if measured - self._first == self._seen:  # an asynchronous pipeline is filling
+            return
+        loss = self._loss_of_batch(measured, logs or {})
         if self._divergence.is_reached(loss):
             self._roll_back(batch, loss)
-        elif self._is_new:
+        elif self._is_new and measured > self._snapshot_batch:
             self._good, self._is_new = self._newest, False
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
@@ -157,11 +161,11 @@ class RollbackOnDivergence(RateFactor):
         self.rollbacks = int(state["rollbacks"])
         self._divergence.state = state["divergence"]
 
-    def _loss_of_batch(self, batch: int, logs: dict[str, float]) -> float:
+    def _loss_of_batch(self, measured: float, logs: dict[str, float]) -> float:
         """The mean loss of the batches since the last call."""
         if "loss" not in logs:
             raise UnsupportedError("`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs))
-        mean, seen = float(logs["loss"]), batch + 1 - self._first
+        mean, seen = float(logs["loss"]), measured - self._first
         loss = (mean * seen - self._mean * self._seen) / (seen - self._seen)
         self._mean, self._seen = mean, seen
         return loss
@@ -176,7 +180,8 @@ class RollbackOnDivergence(RateFactor):
         good.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
-        is_rewound = rewind(good.position)
+        if is_rewound := rewind(good.position):
+            good.restore_read_ahead()
         self.model.reset_metrics()
         self._first, self._seen, self._mean = batch + 1, 0, 0.0
         self._newest, self._is_new = None, False

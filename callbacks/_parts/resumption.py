@@ -17,6 +17,7 @@ from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
+from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import Checkpoint
@@ -96,7 +97,8 @@ class Resumption:
 
     def _restore(self, *, has_metrics: bool) -> None:
         self._runner.weights.reshard(training_variables(self._model))  # or what a callback has assigned would replace the shards
-        self._runner.state.restore(self._values)
+        with restoring(self._model):
+            self._runner.state.restore(self._values)
         self._runner.state.load_features(self._model, self._state)
         self.restore_callbacks()
         if has_metrics:

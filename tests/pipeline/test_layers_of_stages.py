@@ -226,10 +226,9 @@ def test_wrappers_clipping_and_sample_weights():
         for each in (plain, model):
             fit(each, data, sample_weight=weights, batch_size=8)
         assert_close(model.model.get_weights(), plain.get_weights())
-        with refused(IncompatibleFeaturesError, async_pipeline="stash"):
-            fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), make()), data)
-    with refused(IncompatibleFeaturesError, async_pipeline="stash", ema=...):
-        fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), keras.optimizers.SGD(0.1, use_ema=True)), data)
+    for clipped in (GlobalClip(keras.optimizers.SGD(0.1), global_clipnorm=0.1), keras.optimizers.SGD(0.1, global_clipnorm=0.1)):
+        with refused(IncompatibleFeaturesError, async_pipeline="stash", global_clipping=...):
+            fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), clipped), data)
     plain = compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1))
     model = compiled(PipelineModel(small(), 1, "stash"), keras.optimizers.SGD(0.1, clipnorm=0.1))
     for each in (plain, model):

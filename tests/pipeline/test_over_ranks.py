@@ -187,20 +187,12 @@ def test_what_cannot_go_over_ranks_is_refused():
     L = keras.layers
     with refused(InvalidArgumentError, pipelined=3, ranks=2):
         tfdist.HierarchicalStrategy(pipelined=3)
-    with refused(IncompatibleFeaturesError, compression="int8", pipeline_over_ranks=2):
-        tfdist.HierarchicalStrategy(pipelined=2, compression="int8")
     with tfdist.HierarchicalStrategy(pipelined=2).scope():
         with refused(UnsupportedError, stage=1) as caught:
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4), L.ReLU()]), balance=[1, 1])
         assert caught.value.received["layers"][0].startswith("re_lu")
         with refused(InvalidArgumentError, stages=2, layers=1):
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4)]))
-    for optimizer, feature in (
-        (keras.optimizers.SGD(0.1, global_clipnorm=1.0), "global_clipping"),
-        (tfdist.optimizers.DGC(0.1), "dgc"),
-    ):
-        with refused(IncompatibleFeaturesError, pipeline_over_ranks=True, **{feature: ...}):
-            fit(over(2, optimizer=optimizer)[1], some_data())
     with refused(InvalidArgumentError, batch_size=3, microbatches=4):
         fit(over(2, schedule="1f1b", microbatches=4)[1], some_data(rows=8), batch_size=3)
 

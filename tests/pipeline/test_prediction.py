@@ -81,6 +81,9 @@ class Reference:
             else:
                 self.backward(slot.stage, slot.minibatch)
 
+    def steps(self, k, i, staleness):
+        return staleness[k]
+
     def weights(self, k, steps):
         return [w + (steps * v if self.schedule == "spectrain" else 0) for w, v in zip(self.w[k], self.v[k], strict=True)]
 
@@ -88,17 +91,18 @@ class Reference:
         return k == self.stages - 1 and 2 * (n + 1) == len(self.w[k])
 
     def forward(self, k, i, x, y):
-        weights, ends = self.weights(k, self.s.forward[k]), [self.moving.pop(i) if k else x]
+        weights, ends = self.weights(k, self.steps(k, i, self.s.forward)), [self.moving.pop(i) if k else x]
         for n, (kernel, bias) in enumerate(zip(weights[::2], weights[1::2], strict=True)):
             end = ends[-1] @ kernel + bias
             ends.append(end if self.is_last(k, n) else np.tanh(end))
-        self.activations[k, i] = ends
+        self.activations[k, i] = ends, weights
         self.moving[i] = ends[-1]
         if k == self.stages - 1:
             self.back[i] = 2 * (ends[-1] - y) / y.size
 
     def backward(self, k, i):
-        ends, weights = self.activations.pop((k, i)), self.weights(k, self.s.backward[k])
+        ends, stashed = self.activations.pop((k, i))
+        weights = stashed if self.schedule == "stash" else self.weights(k, self.steps(k, i, self.s.backward))
         back, gradients = self.back.pop(i), []
         for n in reversed(range(len(ends) - 1)):
             back = back if self.is_last(k, n) else back * (1 - ends[n + 1] ** 2)
@@ -106,6 +110,9 @@ class Reference:
             gradients = [ends[n].T @ back + of_l2, back.sum(0), *gradients]
             back = back @ weights[2 * n].T
         self.back[i] = back
+        self.update(k, i, gradients)
+
+    def update(self, k, i, gradients):
         self.v[k] = [self.momentum * v - self.rate * g for v, g in zip(self.v[k], gradients, strict=True)]
         self.w[k] = [w + v for w, v in zip(self.w[k], self.v[k], strict=True)]
 

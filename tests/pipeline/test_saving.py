@@ -86,8 +86,6 @@ def test_callbacks():
     assert watch.under_way == [1, 2, 2, 2, 2, 0] * len(history["loss"])
     with tempfile.TemporaryDirectory() as folder:
         fit(model, data, callbacks=[callbacks.CheckpointAndResume(folder)])
-        with refused(IncompatibleFeaturesError, epoch_pipeline=True, mid_epoch_checkpoints=2):
-            fit(model, data, callbacks=[callbacks.CheckpointAndResume(folder, every_steps=2)])
 
 
 def check_an_interrupted_fit_leaves_nothing_in_flight(model):

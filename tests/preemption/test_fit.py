@@ -106,7 +106,7 @@ class Saver(keras.callbacks.Callback):
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_pipeline_over_ranks_stops_after_the_epoch():
+def test_a_pipeline_over_ranks_stops_after_the_step():
     from tfdist.pipeline import PipelineModel
 
     with tfdist.HierarchicalStrategy(pipelined=2).scope():
@@ -114,7 +114,7 @@ def test_a_pipeline_over_ranks_stops_after_the_epoch():
         model.compile("sgd", "mse")
     with pytest.raises(SystemExit, match="75"):
         train(model, saver := Saver())
-    assert (sorted(saver.events[:-1]), saver.events[-1]) == (list(range(8)), "saved")
+    assert saver.events == [0, "saved"]
 
 
 @on_ranks(Layout(1))

@@ -11,6 +11,7 @@ from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.wrapper import Wrapper
+from tfdist.step.runner import runner_of
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -84,4 +85,7 @@ def clip(gradients: list[Gradient], clipnorm: float | None, global_clipnorm: flo
     """Clips each gradient by its own norm, or all by their global norm; does nothing if both are None."""
     if clipnorm is not None:
         return [tf.clip_by_norm(gradient, clipnorm) for gradient in gradients]
-    return gradients if global_clipnorm is None else tf.clip_by_global_norm(gradients, global_clipnorm)[0]
+    if global_clipnorm is None:
+        return gradients
+    stage = runner_of(tf.distribute.get_strategy()).stage
+    return tf.clip_by_global_norm(gradients, global_clipnorm)[0] if stage is None else stage.clip(gradients, global_clipnorm)

@@ -3,112 +3,137 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist.pipeline.layers.keras_versions import set_step_number, step_number
+from tfdist.pipeline.counters import Counters
+from tfdist.pipeline.in_flight import InFlight
 from tfdist.pipeline.passes import no_minibatches, Passes, State
 from tfdist.pipeline.prediction import predict_weights, smoothed_update
-from tfdist.pipeline.schedule import active_passes, BACKWARD, count_staleness, FORWARD, one_forward_one_backward, Slot
-from tfdist.pipeline.stages import Batch, Stages
+from tfdist.pipeline.schedule import (
+    BACKWARD,
+    batches_applied,
+    count_staleness,
+    FORWARD,
+    one_forward_one_backward,
+    Pass,
+    step_passes,
+)
+from tfdist.pipeline.stages import Batch, shard_of, Stages
 
-Rounds = tuple[tuple[Slot, ...], ...]
+Rounds = tuple[tuple[Pass, ...], ...]
 
 
 class AsyncRunner:
-    """Runs "spectrain", "stale" and "stash": several minibatches are in flight, and a stage updates after each backward pass."""
+    """Runs "spectrain", "stale" and "stash": a stage updates after a batch's last backward pass, while later ones are in flight."""
 
-    def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, schedule: str) -> None:
-        self._stages, self._optimizer = stages, optimizer
-        self._is_stash = schedule == "stash"
+    def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, microbatches: int, schedule: str) -> None:
+        self._stages, self._counters, self._count = stages, Counters(optimizer), microbatches
+        self._is_stash, self._accumulates = schedule == "stash", microbatches > 1 or self._counters.accumulates
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
         self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
         self._compiled: dict[Rounds, Callable[..., State]] = {}
+        self._in_flight = InFlight(no_minibatches(len(stages)))
         self.begin()
 
     def begin(self) -> None:
         """Empties the pipeline, dropping what an interrupted `fit` has left in it."""
         self._number = 0
-        self._state = no_minibatches(len(self._stages))
+        self._in_flight.clear()
 
     def train(self, batches: Sequence[Batch]) -> None:
-        """Runs one round for each new minibatch."""
+        """Runs one round for each micro-batch of the new batches."""
         for batch in batches:
-            self._stages.check_batch_size(batch)
-        self._advance(list(batches), None)
+            self._stages.check_batch_size(batch, self._count)
+        self._advance(list(batches))
 
     def finish(self) -> None:
         """Drains the pipeline."""
         if self.minibatches_under_way:
-            self._advance([None] * (len(self._stages) - 1), self._number - 1)
+            self._advance([])
         self.begin()
 
     @property
     def minibatches_under_way(self) -> int:
-        return min(self._number, len(self._stages) - 1)
+        return min(self._number, math.ceil((len(self._stages) - 1) / self._count))
+
+    @property
+    def loss_lag(self) -> float:
+        """How many batches have entered, but not reached the loss."""
+        return min(self._number, (len(self._stages) - 1) // 2 / self._count)
 
     @property
     def waiting_weight_bytes(self) -> int:
-        stashed = {id(w): w for entries in self._state["saved"] for entry in entries for w in entry["weights"]}
-        return sum(int(weight.dtype.size * tf.size(weight)) for weight in stashed.values())
+        versions = {
+            (k, batches_applied(len(self._stages), self._count, k, number)): entry["weights"]
+            for k, entries in enumerate(self._in_flight.state["saved"] if self._is_stash else ())
+            for number, entry in enumerate(entries, self._number * self._count - k // 2 - len(entries))
+        }
+        return sum(weight.dtype.size * weight.shape.num_elements() for weights in versions.values() for weight in weights)
 
-    def _advance(self, batches: list[Batch | None], last: int | None) -> None:
+    def _advance(self, batches: list[Batch]) -> None:
         if self._number == 0:
-            self._base = step_number(self._optimizer)
-        rounds = range(self._number, self._number + len(batches))
-        passes = tuple(active_passes(len(self._stages), number, last) for number in rounds)
+            self._start = self._counters.read()
+        passes = step_passes(len(self._stages), self._count, self.minibatches_under_way, len(batches))
         if self._stages.neighbors is not None:
             first_own = [each.direction for active in passes for each in active if each.stage == self._stages.own.start]
             self._stages.neighbors.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
-        first = self._base + tf.constant(self._number, tf.int64)
         if passes not in self._compiled:  # one function for filling the pipeline, one for the steady state, and so on
             # TensorFlow counts retraces by function, and warns; each partial counts as a function of its own.
             step = functools.partial(self._run, passes)
             self._compiled[passes] = tf.function(step, reduce_retracing=True, autograph=False)
-        self._state = self._compiled[passes](self._state, batches, self._base, first)
+        self._in_flight.advance(self._compiled[passes], batches, self._start, tf.constant(self._number, tf.int64))
         self._number += len(batches)
 
-    def _run(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
-        return self._stages.run(lambda: self._rounds(passes, state, batches, base, first))
+    def _run(self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor) -> State:
+        return self._stages.run(lambda: self._rounds(passes, state, batches, start, first))
 
-    def _rounds(self, passes: Rounds, state: State, batches: list[Batch | None], base: tf.Tensor, first: tf.Tensor) -> State:
+    def _rounds(self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor) -> State:
         """Traces several rounds, so that a stage may start the next while others are still in this one."""
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
-        running, own, last = Passes(self._stages, state), self._stages.own, len(self._stages) - 1
-        for number, ((batch, share), active) in enumerate(zip(self._stages.shard(batches), passes, strict=True)):
-            if batch is not None:
-                running.enter(batch, share)
-            for each in active:
-                if each.stage in own:
-                    # The optimizer's step count must be that of the stage: Adam's bias correction reads it.
-                    self._pass(running, each, tf.maximum(first + number - self._updated_after(each), base))
+        stages, running, shards = self._stages, Passes(self._stages, state), self._stages.shard(batches) if batches else []
+        own, last, weights_of = stages.own, len(stages) - 1, functools.cache(functools.partial(self._weights, start, first))
+        for number, active in enumerate(passes):
+            if shards:
+                batch, share = shards[number // self._count]
+                batch, part = shard_of(batch, number % self._count, self._count) if self._count > 1 else (batch, 1.0)
+                running.enter(batch, share, part)
+            for each in (each for each in active if each.stage in own):
+                k, is_forward = each.stage, each.direction == FORWARD
+                weights = weights_of(k, each.applied, self._horizon(each)) if is_forward or not self._is_stash else []
+                if is_forward:
+                    running.forward(k, weights, weights if self._is_stash else ())
+                    continue
+                running.backward(k, weights)
+                if each.ends_batch:
+                    with stages.device(k):
+                        stages.apply(
+                            [k], running.take_gradients(k), functools.partial(self._counters.set, start, first + each.batch)
+                        )
             if last not in own and any(each.stage == last and each.direction == FORWARD for each in active):
                 with running.after_last(own.start):  # once for each loss, which may all-reduce its divisor
-                    self._stages.update_metrics_empty()
-        self._stages.average_statistics()
+                    stages.update_metrics_empty()
+        if self._accumulates:  # callbacks ask whether an update is complete, and all ranks need one answer
+            self._counters.set(start, first + len(batches))
+        stages.average_statistics()
         return state
 
-    def _updated_after(self, each: Slot) -> int:
-        """How many rounds older than this one the first minibatch is that has not yet updated the stage."""
-        update_clock = 2 * len(self._stages) - 1 - each.stage  # of minibatch 0
-        return (update_clock - each.clock % 2) // 2
-
-    def _pass(self, running: Passes, each: Slot, updates: tf.Tensor) -> None:
-        k = each.stage
-        if each.direction == FORWARD:
-            weights = self._weights(k, self._staleness.forward[k], updates)
-            running.forward(k, weights, weights if self._is_stash else ())
-            return
-        gradients = running.backward(k, () if self._is_stash else self._weights(k, self._staleness.backward[k], updates))
-        with self._stages.device(k):
-            self._stages.apply(gradients, self._stages.variables[k], updates)
-
-    def _weights(self, k: int, steps: int, updates: tf.Tensor) -> list[tf.Tensor]:
-        weights = self._stages.read(k)
+    def _horizon(self, each: Pass) -> int:
+        """How many batches ahead the weights of a pass are predicted."""
         if self._update is None:
+            return 0
+        if self._accumulates:  # to those that its gradient will update
+            return each.batch - each.applied
+        return (self._staleness.forward if each.direction == FORWARD else self._staleness.backward)[each.stage]
+
+    def _weights(self, start: tf.Tensor, first: tf.Tensor, k: int, applied: int, horizon: int) -> list[tf.Tensor]:
+        weights = self._stages.read(k)
+        if self._update is None or not horizon:
             return weights
-        set_step_number(self._optimizer, updates)
+        self._counters.set(start, first + applied)  # Adam's bias correction reads the step count
+        steps = self._counters.updates_within(start, first + applied, horizon)
         with self._stages.device(k):
             return predict_weights(weights, [self._update(variable) for variable in self._stages.variables[k]], steps)

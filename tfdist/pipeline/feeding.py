@@ -17,19 +17,19 @@ class BatchReader:
 
     def __init__(self, owners: StageRanks | None) -> None:
         self._owners = owners
-        self._ahead: tuple[object, Iterator[tuple[object, object]]] = None, iter(())
+        self.ahead: tuple[object, list[object]] = None, []  # an iterator, with the batch that was taken from it
 
     def read(self, iterator: Iterator[object], strategy: tf.distribute.Strategy) -> tuple[list[Batch], bool]:
         """The batches of one execution, and whether the epoch ends with them."""
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
-        if self._ahead[0] is not iterator:
-            self._ahead = iterator, itertools.pairwise(itertools.chain(iterator, [None]))  # each with the next
-        found = list(itertools.islice(self._ahead[1], count))
+        found = self.ahead[1] if self.ahead[0] is iterator else []
+        found = [*found, *itertools.islice(iterator, count + 1 - len(found))]
+        self.ahead = iterator, found[count:]
         if not found:
             raise StopIteration
-        return [self._unpack(batch, strategy) for batch, _ in found], found[-1][1] is None
+        return [self._unpack(batch, strategy) for batch in found[:count]], len(found) <= count
 
     def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
         local, owners = strategy.experimental_local_results, self._owners

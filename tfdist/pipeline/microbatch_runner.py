@@ -6,8 +6,6 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
-from tfdist.pipeline.layers.keras_versions import step_number
 from tfdist.pipeline.passes import no_minibatches, Passes
 from tfdist.pipeline.schedule import eager_1f1b, FORWARD, gpipe, Slot
 from tfdist.pipeline.stages import Batch, shard_of, Stages
@@ -22,10 +20,10 @@ class MicrobatchRunner:
     With "gpipe", one loss is computed over the whole batch.
     """
 
-    minibatches_under_way = waiting_weight_bytes = 0
+    minibatches_under_way = waiting_weight_bytes = loss_lag = 0
 
-    def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, microbatches: int, schedule: str) -> None:
-        self._stages, self._optimizer, self._count = stages, optimizer, microbatches
+    def __init__(self, stages: Stages, microbatches: int, schedule: str) -> None:
+        self._stages, self._count = stages, microbatches
         self._slots = stages.order(PLANS[schedule], microbatches)
         self._together = microbatches if schedule == "gpipe" else 1
         self._run = tf.function(lambda batches: stages.run(lambda: self._step(batches)), reduce_retracing=True, autograph=False)
@@ -52,24 +50,17 @@ class MicrobatchRunner:
         stages = self._stages
         passes = Passes(stages, no_minibatches(len(stages)), self._together)
         weights = {k: stages.read(k) for k in stages.own}
-        gradients: dict[int, list[tf.Tensor | None]] = {}
         for slot in self._slots:
             if slot.direction == FORWARD:
                 if slot.stage == stages.own.start:
                     with passes.after_last(slot.stage):  # or slicing later micro-batches could delay the first pass
                         microbatch, part = shard_of(batch, slot.minibatch, self._count)
-                        passes.enter(microbatch, share, 1.0 if self._together > 1 else part)
+                        passes.enter(microbatch, share, part)
                 passes.forward(slot.stage, weights[slot.stage])
             else:
                 # Once for each loss, before this rank waits for its gradients: a masked loss all-reduces its divisor.
-                if slot.stage + 1 == stages.own.stop < len(stages) and (self._together == 1 or not gradients):
+                if slot.stage + 1 == stages.own.stop < len(stages) and (self._together == 1 or slot.minibatch == 0):
                     with passes.after_last(slot.stage):
                         stages.update_metrics_empty()
-                found = passes.backward(slot.stage, weights[slot.stage])
-                if slot.stage in gradients:  # accumulated at once, so that at most two sets of gradients exist at a time
-                    with stages.device(slot.stage):
-                        pairs = zip(gradients[slot.stage], found, strict=True)
-                        found = [None if one is None else one + other for one, other in pairs]
-                gradients[slot.stage] = found
-        totals = [each for k in stages.own for each in gradients[k]]
-        stages.apply(totals, [each for k in stages.own for each in stages.variables[k]], step_number(self._optimizer))
+                passes.backward(slot.stage, weights[slot.stage])
+        stages.apply(stages.own, [each for k in stages.own for each in passes.take_gradients(k)])

@@ -14,16 +14,17 @@ State = dict[str, list[list[Any]]]
 
 def no_minibatches(stages: int) -> State:
     """The queues of an empty pipeline."""
-    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back")}
+    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back", "sums")}
 
 
 class Passes:
-    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has three queues.
+    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has four queues.
 
     ```
     waiting[k]    the inputs of its next forward passes
     saved[k]      the tensors saved for its backward passes, oldest first
     back[k]       the gradients of its outputs, oldest first
+    sums[k]       the gradients of its variables, summed since its last update
     ```
     """
 
@@ -59,8 +60,8 @@ class Passes:
         else:
             self._done[self._busy(k)] = [stages.neighbors.send_forward(minibatch)]
 
-    def backward(self, k: int, weights: Sequence[tf.Tensor]) -> list[tf.Tensor | None]:
-        """Runs the oldest minibatch backward through stage k; returns the gradients of its variables."""
+    def backward(self, k: int, weights: Sequence[tf.Tensor]) -> None:
+        """Runs the oldest minibatch backward through stage k, and adds up the gradients of its variables."""
         stages, entry = self._stages, self._state["saved"][k].pop(0)
         back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.neighbors.receive_backward()
         with self.after_last(k):
@@ -70,7 +71,15 @@ class Passes:
             self._state["back"][k - 1].append(back)
         elif k:
             self._done[self._busy(k)] = [stages.neighbors.send_backward(back)]
-        return gradients
+        if sums := self._state["sums"][k]:  # added at once, so that at most two sets of gradients exist at a time
+            with stages.device(k):
+                gradients = [None if one is None else one + other for one, other in zip(sums, gradients, strict=True)]
+        self._state["sums"][k] = gradients
+
+    def take_gradients(self, k: int) -> list[tf.Tensor | None]:
+        """Returns those sums, and starts new ones."""
+        sums, self._state["sums"][k] = self._state["sums"][k], []
+        return sums
 
     def _busy(self, k: int) -> int:
         """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for its first message."""

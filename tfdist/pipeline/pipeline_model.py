@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
-from tfdist.arguments import check_known
+from tfdist.arguments import check_known, check_number
 from tfdist.cluster.devices import default_devices, stage_devices
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
@@ -24,6 +24,7 @@ from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import cuts_nested_models, stage_starts
+from tfdist.pipeline.draining import drain
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
@@ -33,7 +34,7 @@ from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
 from tfdist.pipeline.preprocessing import add_preprocessing
-from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import runner_of
@@ -51,7 +52,7 @@ class PipelineModel(keras.Model):
     "gpipe"      the micro-batches of one batch forward, then backward, then one update     the plain model's weights
     "1f1b"       the same, each backward as soon as it can be: few activations wait; a loss looks at a micro-batch
     others       a forward pass of a new minibatch and a backward pass of an old one in turns; each stage updates W after each
-                 backward pass, while later minibatches are in flight:
+                 batch, while later ones are in flight:
     "stale"      all passes with W as it is
     "stash"      the backward pass with the W of its forward pass                           N - k copies of W on stage k of N
     "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends    s: updates until then; v: momentum
@@ -74,6 +75,8 @@ class PipelineModel(keras.Model):
         balance: What is balanced: "time", measured here, "parameters", or a list of the number of layers of each stage.
             Nested models are cut too, unless the list adds up to the top-level layers. Defaults to `"time"`.
         recompute: Whether activations are recomputed in the backward pass, which saves their memory. Defaults to `False`.
+        async_microbatches: The micro-batches of a batch for the asynchronous schedules, which ignore `microbatches`. A stage
+            updates once for each batch; with as many as stages, weights are at most one update old. Defaults to 1.
 
     Raises:
         ValueError: If the model cannot be cut, there are more stages than layers, or an argument is not known; in `fit`, if the
@@ -99,12 +102,18 @@ class PipelineModel(keras.Model):
         microbatches: int | None = None,
         balance: str | Sequence[int] = "time",
         recompute: bool = False,
+        *,
+        async_microbatches: int = 1,
         **kwargs: object,
     ) -> None:
         super().__init__(**kwargs)
         check_known("schedule", schedule, SCHEDULES)
         if microbatches is not None and microbatches < 1:
             raise InvalidArgumentError("`microbatches` must be 1 or more.", microbatches=microbatches)
+        check_number("async_microbatches", async_microbatches, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
+        if schedule in PLANS and async_microbatches > 1:
+            message = "A synchronous schedule takes `microbatches`, not `async_microbatches`."
+            raise InvalidArgumentError(message, schedule=schedule, async_microbatches=async_microbatches)
         patch_model_methods()
         strategy = tf.distribute.get_strategy()
         if (replicas := strategy.num_replicas_in_sync // getattr(strategy, "size", 1)) > 1:
@@ -126,18 +135,19 @@ class PipelineModel(keras.Model):
                 placement[0],
                 " HierarchicalStrategy(pipelined=2) makes stages of processes." if group.size > 1 else "",
             )
-        self.microbatches = microbatches or len(placement)
+        self.microbatches, self.async_microbatches = microbatches or len(placement), async_microbatches
+        splits = (self.microbatches if schedule in PLANS else async_microbatches) > 1
         source, may_tie = as_functional(model), schedule in PLANS
         inline = cuts_nested_models(source, balance)
-        if group.rank == 0 and ((schedule in PLANS and self.microbatches > 1) or group.size > 1):
+        if group.rank == 0 and (splits or group.size > 1):
             warn_of_batch_dependence(source)
         # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it down.
         measures = balance != "time" or group.rank == 0
         starts = stage_starts(source, len(placement), balance if measures else "parameters", may_tie, owners is not None)
-        starts = json.loads(group.broadcast_bytes(json.dumps(starts).encode()))
+        starts = json.loads(runner_of(strategy).recovery.share(group.broadcast_bytes(json.dumps(starts).encode())))
         self.model, parts, sizes = place_stages(source, starts, placement, owners, inline=inline, may_tie=may_tie)
         self.output_names = output_names(self.model)
-        if parts.output_masks and schedule != "gpipe" and (self.microbatches > 1 if schedule in PLANS else owners is not None):
+        if parts.output_masks and schedule != "gpipe" and (splits or (schedule not in PLANS and owners is not None)):
             message = (
                 'A masked loss is divided by the unmasked positions of the whole batch: use schedule="gpipe", which counts them.'
             )
@@ -169,8 +179,8 @@ class PipelineModel(keras.Model):
             Feature.PIPELINE: self.schedule,
             Feature.PIPELINE_OVER_RANKS: is_over_ranks,
             Feature.ASYNC_PIPELINE: is_asynchronous and self.schedule,
-            # Only between epochs does a rank have all weights, and no minibatch in flight.
-            Feature.EPOCH_PIPELINE: is_over_ranks or (is_asynchronous and len(self._hidden.devices) > 1),
+            Feature.WEIGHT_PREDICTION: self.schedule == "spectrain" and self.schedule,
+            Feature.TIED_OVER_RANKS: is_over_ranks and any(map(is_tied, self.trainable_variables)),
         }
 
     @property
@@ -213,6 +223,7 @@ class PipelineModel(keras.Model):
             "balance": self._hidden.sizes if self._hidden.owners is None else "parameters",
             "schedule": self.schedule,
             "microbatches": self.microbatches,
+            "async_microbatches": self.async_microbatches,
             "recompute": self.recompute,
         }
 
@@ -237,7 +248,7 @@ class PipelineModel(keras.Model):
         if iterator is not self._hidden.iterator:
             runner.begin()
             if owners is not None:
-                owners.begin_epoch([part.model.variables for part in self._hidden.cut.parts], self.optimizer)
+                owners.begin_epoch(self, [part.model.variables for part in self._hidden.cut.parts])
         self._hidden.iterator = iterator
         runner.train(batches)
         if is_last:
@@ -246,16 +257,16 @@ class PipelineModel(keras.Model):
 
     def tfdist_end_epoch(self) -> None:
         """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an epoch ends."""
-        if self._hidden.iterator is None:
-            return
+        drain(self)
         self._hidden.iterator = None
-        self._hidden.runner.finish()
         if self._hidden.owners is not None:
             self._hidden.owners.end_epoch()
 
     def _get_runner(self, batch: Batch) -> MicrobatchRunner | AsyncRunner:
         if self._hidden.runner is None:
-            check_compatible(self.tfdist_features(), optimizer_features(self.optimizer))
+            check_compatible(
+                runner_of(self.distribute_strategy).features, self.tfdist_features(), optimizer_features(self.optimizer)
+            )
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
@@ -272,6 +283,6 @@ class PipelineModel(keras.Model):
         build_metrics(self, batch)
         stages = Stages(self)
         if self.schedule in PLANS:
-            self._hidden.runner = MicrobatchRunner(stages, self.optimizer, self.microbatches, self.schedule)
+            self._hidden.runner = MicrobatchRunner(stages, self.microbatches, self.schedule)
         else:
-            self._hidden.runner = AsyncRunner(stages, self.optimizer, self.schedule)
+            self._hidden.runner = AsyncRunner(stages, self.optimizer, self.async_microbatches, self.schedule)

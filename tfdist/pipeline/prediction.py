@@ -15,7 +15,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.keras_versions import step_number
 
 
-def predict_weights(weights: Sequence[tf.Tensor], updates: Sequence[tf.Tensor], steps: int) -> list[tf.Tensor]:
+def predict_weights(weights: Sequence[tf.Tensor], updates: Sequence[tf.Tensor], steps: int | tf.Tensor) -> list[tf.Tensor]:
     """Predicts the weights after some steps, assuming that the last update repeats.
 
     ```
@@ -25,7 +25,7 @@ def predict_weights(weights: Sequence[tf.Tensor], updates: Sequence[tf.Tensor], 
     Reference:
         Chen, Yang and Cheng 2018 (SpecTrain), arXiv 1809.02839, equation 4: W - s * eta * v. Keras's velocity is -eta * v already.
     """
-    if steps == 0:
+    if isinstance(steps, int) and steps == 0:
         return list(weights)
     return [w + tf.cast(steps, w.dtype) * tf.cast(u, w.dtype) for w, u in zip(weights, updates, strict=True)]
 
@@ -51,7 +51,8 @@ def smoothed_update(optimizer: keras.optimizers.Optimizer) -> Callable[[tf.Varia
 def _adam(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> tf.Tensor:
     """-eta * m_hat / (sqrt(v_hat) + epsilon), with the counts of the last step."""
     first, second = (_slot(optimizer, name, variable) for name in ("momentums", "velocities"))
-    count = tf.maximum(tf.cast(step_number(optimizer), first.dtype), 1.0)
+    updates = step_number(optimizer) // (getattr(optimizer, "gradient_accumulation_steps", None) or 1)
+    count = tf.maximum(tf.cast(updates, first.dtype), 1.0)
     rate = tf.cast(first_copy(unwrap(optimizer.learning_rate)), first.dtype)
     correction = tf.sqrt(1 - tf.pow(optimizer.beta_2, count)) / (1 - tf.pow(optimizer.beta_1, count))
     return -rate * correction * first / (tf.sqrt(second) + optimizer.epsilon)

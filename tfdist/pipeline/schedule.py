@@ -172,6 +172,44 @@ def active_passes(stages: int, number: int, last: int | None) -> tuple[Slot, ...
     return tuple(slot for slot in round_passes(stages) if 0 <= number - slot.clock // 2 <= (number if last is None else last))
 
 
+class Pass(NamedTuple):
+    """A pass of an asynchronous schedule. Batches are counted from the first one of a step, so that steady steps are equal."""
+
+    stage: int
+    direction: str
+    batch: int  # that of its micro-batch
+    applied: int  # the first batch that has not updated the stage
+    ends_batch: bool
+
+
+def batches_applied(stages: int, microbatches: int, stage: int, number: int) -> int:
+    """How many batches have updated a stage before the forward pass of micro-batch `number`.
+
+    Example:
+        >>> [batches_applied(4, 4, 0, number) for number in range(12)]
+        [0, 0, 0, 0, 0, 0, 0, 1, 1, 1, 1, 2]
+    """
+    return max(0, number - (stages - 1 - stage)) // microbatches
+
+
+@functools.cache
+def step_passes(stages: int, microbatches: int, entered: int, batches: int) -> tuple[tuple[Pass, ...], ...]:
+    """The rounds in which some batches follow `entered` others, one for each micro-batch; for 0 batches, those that drain.
+
+    Reference:
+        Narayanan et al. 2021 (PipeDream-2BW), arXiv 2006.09503. Here a forward pass takes the newest weights.
+    """
+
+    def describe(slot: Slot, number: int) -> Pass:
+        batch, index = divmod(number, microbatches)
+        applied = batches_applied(stages, microbatches, slot.stage, number) if slot.direction == FORWARD else batch
+        return Pass(slot.stage, slot.direction, batch - entered, applied - entered, index + 1 == microbatches)
+
+    first = entered * microbatches
+    rounds, last = range(first, first + (batches * microbatches or stages - 1)), None if batches else first - 1
+    return tuple(tuple(describe(slot, r - slot.clock // 2) for slot in active_passes(stages, r, last)) for r in rounds)
+
+
 def draw(slots: Iterable[Slot]) -> str:
     """A table: a row for each stage, a column for each clock."""
     slots = list(slots)

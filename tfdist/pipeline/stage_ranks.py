@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import unwrap
+from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.optimizers.slots import accumulators_of, check_slots, index_of
+from tfdist._compat.variables import fill, first_copy, unwrap
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.channels import Inbox, Outbox
 from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.reducers.packing import join, split
+from tfdist.compatibility import Feature, Features
 from tfdist.errors import UnsupportedError
+from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.pipelines import neighbours, pipelines_of
-from tfdist.state.placement import Owned, set_placement
+from tfdist.state.chunks import view_of
+from tfdist.state.placement import ACCUMULATED, Owned, PARTIAL, placement_of, set_placement
+from tfdist.step.components import Pairs
 from tfdist.step.partition import PartitionedUpdater
 from tfdist.step.runner import StepRunner
+
+_AVERAGES = "_model_variables_moving_average"
 
 
 class Link(NamedTuple):
@@ -30,15 +39,20 @@ class Link(NamedTuple):
 class StageRanks(PartitionedUpdater):
     """During an epoch, each rank holds only the weights and optimizer state of its stages; they are gathered afterwards.
 
+    The replicas of a stage that are in one of `shard_groups` divide its optimizer state and its update among them.
+
     Attributes:
         pipelines: The ranks of each pipeline, in the order of stages.
         pipeline: Which of them this rank is in.
+        peers: The ranks that have this rank's stages.
+        along: The ranks of this pipeline.
+        reducer: The compressed all-reduce among the peers; None without compression.
         before: The link to the rank before; None on the first one.
         after: That to the next one; None on the last one.
         epoch: The number of started epochs, which identifies the messages of an interrupted one.
     """
 
-    def __init__(self, runner: StepRunner, backend: Backend, size: int) -> None:
+    def __init__(self, runner: StepRunner, backend: Backend, size: int, shard_groups: Sequence[Sequence[int]]) -> None:
         self.pipelines = pipelines_of(runner.group.size, size)
         transport = backend.transport
         if transport is None:
@@ -46,7 +60,13 @@ class StageRanks(PartitionedUpdater):
         super().__init__(runner, self.pipelines)
         runner.inputs.trains_on_global_batches = True
         self.pipeline = next(number for number, each in enumerate(self.pipelines) if runner.group.rank in each)
-        self._peers = runner.group.split(list(zip(*self.pipelines, strict=True)))
+        replicas = list(zip(*self.pipelines, strict=True))
+        self.peers, self.along = runner.group.split(replicas), runner.group.split(self.pipelines)
+        self.reducer = runner.group.split_reducer(replicas) if runner.group.compresses and len(self.pipelines) > 1 else None
+        self._shard_groups = [found for ranks in replicas for each in shard_groups if (found := sorted(set(ranks) & set(each)))]
+        self._sharers = next((ranks for ranks in self._shard_groups if runner.group.rank in ranks), [])
+        self._shards = runner.group.split(self._shard_groups) if shard_groups else self.peers
+        self.is_sharded = len(self._sharers) > 1
         self.before: Link | None = None
         self.after: Link | None = None
         for first in (0, 1):
@@ -57,8 +77,12 @@ class StageRanks(PartitionedUpdater):
             elif there.size == 2:
                 self.before = Link(Outbox(back), Inbox(there))
         self.epoch = 0
-        self._weights: list[tf.Variable] = []
-        self._tied_groups: dict[tuple[int, ...], Subgroup] = {}  # by the places in a pipeline that share a weight
+        self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}  # and their averages, as in `_held`
+        self.tied: dict[tuple[int, ...], Subgroup] = {}  # by the places in a pipeline that share a weight
+
+    @property
+    def features(self) -> Features:
+        return {Feature.SHARDING: True} if self._shard_groups else {}
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         """Ends an epoch that was interrupted; a pipeline itself gives the optimizer the gradients of its own stages."""
@@ -78,48 +102,96 @@ class StageRanks(PartitionedUpdater):
         for index, (variable, found) in enumerate(users.values()):
             places = tuple(sorted(found))
             variable.tfdist_owner, variable.tfdist_places, variable.tfdist_order = places[0], places, index
-            if len(places) > 1 and places not in self._tied_groups:
-                ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
+            ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
+            variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
+            if len(places) > 1 and places not in self.tied:
                 others = [[rank] for rank in range(self._group.size) if rank not in ranks]
-                self._tied_groups[places] = self._group.split([ranks, *others])
+                self.tied[places] = self._group.split([ranks, *others])
+        for place, replicas in enumerate(zip(*self.pipelines, strict=True)) if self._shard_groups else ():
+            trained = [each for each, found in users.values() if found == {place} and getattr(each, "trainable", False)]
+            self._assign_shards(trained, [group for group in self._shard_groups if group[0] in replicas])
 
-    def begin_epoch(self, stages: Sequence[Sequence[tf.Variable]], optimizer: keras.optimizers.Optimizer) -> None:
+    def _assign_shards(self, variables: list[tf.Variable], groups: Sequence[Sequence[int]]) -> None:
+        """Has one rank of each group update each variable."""
+        owners = [assign_to_ranks([each.shape.num_elements() for each in variables], len(ranks)) for ranks in groups]
+        for index, variable in enumerate(variables):
+            variable.tfdist_updaters = tuple(ranks[found[index]] for ranks, found in zip(groups, owners, strict=True))
+
+    def begin_epoch(self, model: keras.Model, stages: Sequence[Sequence[tf.Variable]]) -> None:
         """Frees the weights and optimizer state of other ranks' stages."""
         self.epoch += 1
-        self._weights = [unwrap(variable) for variables in stages for variable in variables]
-        self.release(optimizer)
+        self._weights = {id(each): (each, each) for variables in stages for each in map(unwrap, variables)}
+        set_placement(accumulators_of(model.optimizer), ACCUMULATED)  # the step does so for this rank's stages only
+        for name, slot, variable in _named_slots(model.optimizer, model.trainable_variables):
+            slot.tfdist_slot_of = variable  # a flat slot is not colocated with it
+            if name == _AVERAGES:  # Keras assigns them to the weights before `fit` ends
+                self._weights[id(slot)] = slot, variable
+            if placement_of(slot) in (ACCUMULATED, PARTIAL):
+                self._move_to_stage(slot, variable)
+        self.release(model.optimizer)
+
+    def _move_to_stage(self, slot: tf.Variable, variable: tf.Variable) -> None:
+        """Pending gradients are saved by rank, so with another cut they resume on a rank that would never apply them."""
+        copy, is_mine = first_copy(slot), self.place in variable.tfdist_places
+        is_stray = not is_mine and bool(tf.reduce_any(view_of(copy) != 0))
+        if int(self._group.barrier(lambda: "find the pending gradients of a stage", int(is_stray))):
+            (total,) = self._runner.exchange_dense([view_of(copy) * float(not is_mine)], self.along)
+            copy.assign(view_of(copy) * float(is_mine) + total * float(self.place == variable.tfdist_owner))
 
     def end_epoch(self) -> None:
         """Gathers all weights on all ranks, for validation, saving and callbacks."""
-        self._gather(self._weights)
-        self._weights = []
+        self._gather(held for held, _ in self._weights.values())
+        self._weights = {}
 
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
-        if self._weights:  # owners are assigned when an epoch starts
-            super().release(optimizer)
+        for held, variable in self._held(optimizer) if self._weights else ():  # owners are assigned when an epoch starts
+            ranks = variable.tfdist_holders if id(held) in self._weights else variable.tfdist_updaters
+            if self._group.rank not in ranks and held.shape.rank:
+                with tf.device(first_copy(held).device):
+                    fill(first_copy(held), tf.zeros([0, *held.shape[1:]], held.dtype))
+            set_placement([held], Owned(ranks[0], is_mine=self._group.rank in ranks))
 
     def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
-        return [*((weight, weight) for weight in self._weights), *super()._held(optimizer)]
+        slots = [pair for pair in super()._held(optimizer) if placement_of(pair[0]) is not PARTIAL]
+        return [*self._weights.values(), *slots]
 
-    def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
-        if self.place in variable.tfdist_places[1:]:  # a tied weight, which this rank updates as its owner does
-            set_placement([held], Owned(self._first[variable.tfdist_owner], is_mine=True))
-        else:
-            super()._release(held, variable)
+    def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
+        check_slots(optimizer)
+        return [(gradient, variable) for gradient, variable in pairs if self._group.rank in variable.tfdist_updaters]
 
-    def all_reduce_gradients(self, gradients: dict[int, tf.Tensor], variables: Sequence[tf.Variable]) -> dict[int, tf.Tensor]:
-        """Sums gradients, given by their variables' ids, over the ranks that hold each; so copies of a tied weight stay equal."""
-        tied = {id(each): unwrap(each) for each in variables if len(unwrap(each).tfdist_places) > 1 and unwrap(each).trainable}
-        others = {key: gradient for key, gradient in gradients.items() if key not in tied}
-        totals = dict(zip(others, self.all_reduce_over_pipelines(list(others.values())), strict=True))
-        for key, variable in sorted(tied.items(), key=lambda item: item[1].tfdist_order):
-            gradient = gradients[key] if key in gradients else tf.zeros(variable.shape, variable.dtype)
-            with tf.control_dependencies(list(totals.values())):  # one order on all ranks
-                (totals[key],) = self._runner.exchange_dense([gradient], within=self._tied_groups[variable.tfdist_places])
-        return totals
+    def publish(self, variables: Sequence[tf.Variable]) -> None:
+        """All-gathers what the replicas of a stage have updated; each has updated a tied weight."""
+        for dtype in dict.fromkeys(each.dtype for each in variables if not is_tied(each)):
+            alike = [each for each in variables if each.dtype == dtype and not is_tied(each)]
+            shards = {rank: [first_copy(each) for each in alike if rank in each.tfdist_updaters] for rank in self._sharers}
+            sizes = {rank: sum(each.shape.num_elements() for each in shard) for rank, shard in shards.items()}
+            padding = tf.zeros([max(sizes.values()) - sizes[self._group.rank]], dtype)
+            own = join([*(each.read_value() for each in shards[self._group.rank]), padding])
+            rows = tf.reshape(self._shards.all_gather(own, "tfdist.stage.weights"), [len(shards), -1])
+            for index, (rank, shard) in enumerate(shards.items()):
+                if shard and rank != self._group.rank:
+                    for copy, value in zip(shard, split(rows[index, : sizes[rank]], shard), strict=True):
+                        copy.assign(value, read_value=False)
 
     def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """All-reduces tensors of one dtype over the ranks that have the same stages."""
         if len(self.pipelines) == 1 or not tensors:
             return list(tensors)
-        return self._runner.exchange_dense(tensors, within=self._peers)
+        return self._runner.exchange_dense(tensors, within=self.peers)
+
+
+def is_tied(variable: tf.Variable) -> bool:
+    """Whether the stages of several ranks train a variable."""
+    return bool(len(unwrap(variable).tfdist_places) > 1 and unwrap(variable).trainable)
+
+
+def _named_slots(
+    optimizer: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
+) -> Iterator[tuple[str, tf.Variable, tf.Variable]]:
+    """The weight averages, accumulators, and slots of our own optimizers, each with its attribute and its weight."""
+    for each in nested(optimizer):
+        for name, found in sorted(vars(each).items()):
+            slots = found() if name.startswith("_slots_") else found if name in (_AVERAGES, "_accumulated_gradients") else None
+            for variable in variables if slots else ():
+                if (slot := slots[index_of(each, variable)]) is not None:
+                    yield name, unwrap(slot), unwrap(variable)

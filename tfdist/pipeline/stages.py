@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
@@ -12,18 +11,18 @@ from typing import Any, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.applying import apply_reduced
 from tfdist._compat.variables import hide_batch_size
 from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.layers.graph import attach_mask, inputs_of, outputs_like
-from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, set_step_number, update_metrics
+from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, update_metrics
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.pipeline.stage_update import update_stage
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import Jit, run_compiled
 
@@ -44,7 +43,7 @@ class Stages:
 
     def __init__(self, model: keras.Model) -> None:
         self._model, self._strategy = model, model.distribute_strategy
-        self._replicas = int(self._strategy.num_replicas_in_sync)
+        self._replicas, self._runner = int(self._strategy.num_replicas_in_sync), runner_of(self._strategy)
         self._cut: Cut = model._hidden.cut
         self._owners: StageRanks | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
@@ -54,7 +53,7 @@ class Stages:
         self._like: object = None
 
     def _compile(self, stage: int, device: str, jit: Jit) -> CompiledStage:
-        with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=runner_of(self._strategy).context.log_fallback)
+        with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback)
         return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda function: function())
 
     def __len__(self) -> int:
@@ -101,7 +100,7 @@ class Stages:
             {i: each for i, each in tensors.items() if each.dtype.is_floating},
         )
         (y, sample_weight), scale = minibatch["targets"], loss_scale(self._model.optimizer)
-        with runner_of(self._strategy).context.having_share(minibatch["share"]):
+        with self._runner.context.having_share(minibatch["share"]):
             with tf.GradientTape() as tape:
                 tape.watch(floats)
                 loss = loss_of(self._model, outputs, y, sample_weight, minibatch["loss"])
@@ -132,13 +131,16 @@ class Stages:
         """The same for micro-batches that share one loss, which may look across the whole batch."""
         if len(pieces) == 1:
             return [self.loss_gradients(pieces[0])]
-        first, count = pieces[0], len(pieces)
         samples = [{"tensors": piece["tensors"], "targets": piece["targets"]} for piece in pieces]
         joined: Minibatch = tf.nest.map_structure(lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *samples)
-        back = self.loss_gradients({**first, **joined, "loss": tf.add_n([piece["loss"] for piece in pieces]) / count})
-        divided = {i: tf.split(gradient, count) for i, gradient in back["tensors"].items()}
-        share = back["share"] / count
-        return [{**back, "tensors": {i: parts[m] for i, parts in divided.items()}, "share": share} for m in range(count)]
+        loss = tf.add_n([piece["loss"] * piece["part"] for piece in pieces])
+        back = self.loss_gradients({**pieces[0], **joined, "loss": loss, "part": tf.ones([])})
+        sizes = {i: [tf.shape(piece["tensors"][i])[0] for piece in pieces] for i in back["tensors"]}
+        divided = {i: tf.split(gradient, tf.stack(sizes[i]), num=len(pieces)) for i, gradient in back["tensors"].items()}
+        return [
+            {**back, "tensors": {i: parts[m] for i, parts in divided.items()}, "share": back["share"] * piece["part"]}
+            for m, piece in enumerate(pieces)
+        ]
 
     def backward(
         self, k: int, back: Backward, saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
@@ -154,23 +156,17 @@ class Stages:
             gradients = rescale(self._model.optimizer, gradients, back["scale"])
         return {**back, "tensors": earlier}, gradients
 
-    def apply(self, gradients: list[tf.Tensor | None], variables: list[tf.Variable], count: tf.Tensor) -> None:
-        """Applies gradients as the optimizer's step number `count`, which several stages take in turn."""
-        totals: dict[int, tf.Tensor] = {}
-        for variable, gradient in zip(variables, gradients, strict=True):
+    def apply(self, stages: Sequence[int], gradients: list[tf.Tensor | None], before: Callable[[], None] = lambda: None) -> None:
+        """Updates some stages, given the gradients of their variables in order; `before` sets the optimizer's counters."""
+        variables, totals = [each for k in stages for each in self.variables[k]], dict[int, tf.Tensor]()
+        if not variables:
+            return
+        for variable, gradient in zip(variables, rescale(self._model.optimizer, gradients), strict=True):
             if gradient is not None:  # a tied weight has one from each of its stages
                 totals[id(variable)] = totals[id(variable)] + gradient if id(variable) in totals else gradient
-        if self._owners is not None:
-            totals = self._owners.all_reduce_gradients(totals, variables)
-        variables = list({id(variable): variable for variable in variables if id(variable) in totals}.values())
-        gradients = [totals[id(variable)] for variable in variables]
-        if self._owners is not None:
-            gradients = self._all_or_none(gradients)
-        set_step_number(self._model.optimizer, count)
-        if variables and self._owners is not None:
-            apply_reduced(self._model.optimizer, gradients, variables)
-        elif variables:
-            self._model.optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
+        before()
+        pairs = list({id(variable): (totals.get(id(variable)), variable) for variable in variables}.values())
+        update_stage(self._model.optimizer, pairs, self._owners, None if len(stages) == len(self) else stages[0])
 
     def run(self, fn: Callable[[], _Result]) -> _Result:
         """Runs a function as a step of the model's strategy, if it has one."""
@@ -181,6 +177,7 @@ class Stages:
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
+        are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
         if samples % pieces if are_equal else 1 < pieces > samples:
             raise InvalidArgumentError(
                 'Micro-batches must not be empty, and with schedule="gpipe" of equal size: choose another batch size, or drop '
@@ -190,35 +187,30 @@ class Stages:
                 pipelines=pipelines,
             )
 
-    def shard(self, batches: Sequence[Batch | None]) -> list[tuple[Any, tf.Tensor]]:
+    def shard(self, batches: Sequence[Batch]) -> list[tuple[Batch, tf.Tensor]]:
         """This pipeline's shard of each minibatch, with its share of the samples."""
         if self._owners is not None and len(self._owners.pipelines) > 1:
             place = self._owners.pipeline, len(self._owners.pipelines)
-            return [(None, 0.0) if batch is None else shard_of(batch, *place) for batch in batches]
+            return [shard_of(batch, *place) for batch in batches]
+        if self._runner.group.is_isolated and (step := self._runner.context.step):  # a local step, which has one batch
+            step.samples = samples = count_samples(batches[0])
+            self._runner.sync.record_samples(samples)
+            return [(batches[0], tf.cast(samples > 0, tf.float32))]
         if self._owners is not None or self._replicas == 1:
             return [(batch, tf.ones([])) for batch in batches]
-        mine = tf.cast(tf.stack([0 if batch is None else count_samples(batch) for batch in batches]), tf.float32)
+        mine = tf.cast(tf.stack([count_samples(batch) for batch in batches]), tf.float32)
         return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._all_reduce([mine])[0])), strict=True))
 
     def average_statistics(self) -> None:
         """Averages the layers' statistics, such as those of batch normalization, over all pipelines."""
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
-        if pipelines == 1 or not variables:
+        if pipelines == 1 or not variables or self._runner.group.is_isolated:
             return
         all_reduce = self._all_reduce if self._owners is None else self._owners.all_reduce_over_pipelines
         totals = all_reduce([variable.read_value() / pipelines for variable in variables])
         for variable, total in zip(variables, totals, strict=True):
             variable.assign(total, read_value=False)
-
-    def _all_or_none(self, gradients: list[tf.Tensor]) -> list[tf.Tensor]:
-        """With loss scaling, makes all ranks skip a step in which any stage has overflowed."""
-        if not hasattr(self._model.optimizer, "dynamic_growth_steps"):
-            return gradients
-        finite = [tf.reduce_all(tf.math.is_finite(gradient)) for gradient in gradients]
-        overflows = self._all_reduce([tf.cast(~tf.reduce_all(finite), tf.float32)])[0]
-        factor = tf.where(overflows > 0, math.nan, 1.0)
-        return [gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
 
     def _all_reduce(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         return list(tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, values))

@@ -15,7 +15,6 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import IncompatibleFeaturesError
 from tfdist.preemption.signals import DeferredSignals
-from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
@@ -67,7 +66,7 @@ class PreemptionHandler:
         if self._is_active:
             self._signals.install(over_handlers=bool(self._savers))
             with contextlib.suppress(IncompatibleFeaturesError):
-                check_compatible(self._runner.features, pipeline_features(self._call.model), {Feature.MID_EPOCH_CHECKPOINTS: True})
+                check_compatible(self._runner.features, {Feature.MID_EPOCH_CHECKPOINTS: True})
                 self._stops_within_epoch = True
 
     def end_steps(self) -> None:

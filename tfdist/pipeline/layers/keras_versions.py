@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.learning_rate import count_variable
-from tfdist._compat.variables import copies, first_copy, unwrap
+from tfdist._compat.variables import first_copy, unwrap
 from tfdist.pipeline.layers.graph import outputs_like
 from tfdist.pipeline.layers.group import LayerGroup
 
@@ -86,23 +86,17 @@ def loss_scale(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
     return tf.cast(scale, tf.float32)
 
 
-def rescale(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], scale: tf.Tensor) -> list[tf.Tensor]:
-    """Converts gradients that were scaled by an earlier `scale` to what the optimizer expects now."""
-    if not hasattr(optimizer, "dynamic_growth_steps"):
+def rescale(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], scale: tf.Tensor | None = None) -> list[tf.Tensor]:
+    """Divides gradients by their loss `scale`, which may change before the update; without one, scales them for the update."""
+    if not hasattr(optimizer, "dynamic_growth_steps") or (scale is None and not KERAS_3):
         return gradients
-    factor = (loss_scale(optimizer) if KERAS_3 else 1.0) / scale  # Keras 3 divides by the current scale
+    factor = loss_scale(optimizer) if scale is None else 1.0 / scale  # Keras 3 divides by the current scale
     return [None if gradient is None else gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
 
 
 def step_number(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
     """An int64 copy of the optimizer's step count."""
     return tf.cast(first_copy(count_variable(optimizer)).read_value() + 0, tf.int64)
-
-
-def set_step_number(optimizer: keras.optimizers.Optimizer, count: tf.Tensor) -> None:
-    """Sets the optimizer's step count."""
-    for iterations in copies(count_variable(optimizer)):
-        iterations.assign(tf.cast(count, iterations.dtype), read_value=False)
 
 
 def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> None:

@@ -1,0 +1,170 @@
+"""Pipelines with accumulation, clipping, weight averages, sharding, compression, DGC, checkpoints and rollback."""
+
+import os
+import socket
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.pipeline.test_microbatches import Accumulating, sgd
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, reset
+from tests.pipeline.test_prediction import tanh_chain
+from tests.references import once
+from tests.training import dense, some_data
+from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variables import first_copy
+from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
+from tfdist.errors import IncompatibleFeaturesError
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
+from tfdist.pipeline import PipelineModel
+
+DATA, TWO, FOUR = some_data(28), Layout(2, 1, "mpi"), Layout(4, 1, "mpi")
+# Each of two pipelines splits its own half of a batch into micro-batches.
+INTERLEAVED = [each[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for each in DATA]
+
+
+def staged(strategy, optimizer, schedule="1f1b", balance=(1, 1), build=tanh_chain, **options):
+    count = {"microbatches": 1} if schedule in ("gpipe", "1f1b") else {"async_microbatches": 2}
+    with strategy.scope():
+        return compiled(PipelineModel(build(sum(balance)), None, schedule, balance=list(balance), **count), optimizer(), **options)
+
+
+def trained(model, *callbacks, data=DATA, **arguments):
+    fit(model, data, callbacks=list(callbacks), **arguments)
+    return getattr(model, "model", model).get_weights()
+
+
+class Interrupt(keras.callbacks.Callback):
+    def on_train_batch_end(self, batch, logs=None):
+        if batch == 4:
+            raise InterruptedError
+
+
+def resumed(model, second=None, folder="checkpoints"):
+    """The weights after an error in the fifth step, and a restart from the checkpoint within that epoch."""
+    with pytest.raises(InterruptedError):
+        trained(model, CheckpointAndResume(folder, every_steps=3), Interrupt())
+    steps = []
+    note = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: steps.append(batch))
+    weights = trained(second or model, CheckpointAndResume(folder, every_steps=3), note)
+    assert steps[0] in (3, 4)
+    return weights
+
+
+def tied(layers):
+    inputs, twice = keras.Input((6,)), dense(6, 1, activation="tanh")
+    return keras.Model(inputs, dense(1, 3)(twice(dense(6, 2)(twice(inputs)))))
+
+
+@on_ranks(TWO)
+def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():
+    def optimizer():
+        options = {"global_clipnorm": 0.3, "use_ema": True, "ema_momentum": 0.5}
+        return sgd(gradient_accumulation_steps=2, **options) if KERAS_3 else GradientAccumulation(sgd(**options), 2)
+
+    expected = once("accumulated and clipped", lambda: trained(compiled(tanh_chain(2), optimizer())))
+    assert_close(resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), optimizer)), expected)
+
+
+class StateSize(keras.callbacks.Callback):
+    def on_train_batch_begin(self, batch, logs=None):
+        self.size = sum(first_copy(slot).numpy().size for slot, _ in slots_of(self.model.optimizer))
+
+
+@on_ranks(FOUR)
+def test_replicas_of_a_stage_shard_its_optimizer():
+    def inner():
+        return GradientAccumulation(GlobalClip(sgd(use_ema=True, ema_momentum=0.5), global_clipnorm=0.3), 2)
+
+    data, state = some_data(35), StateSize()
+    expected = once("tied and clipped", lambda: trained(compiled(tied(4), inner()), data=data, batch_size=5))
+    strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
+    model = staged(strategy, lambda: LossScaleOptimizer(inner(), 4.0, 3), "gpipe", (2, 2), tied, jit_compile=True)
+    assert_close(trained(model, state, data=data, batch_size=5), expected)
+    assert state.size == 42 + [36, 6, 6, 1][strategy.rank]  # all have that of the tied layer
+    with refused(IncompatibleFeaturesError, weight_prediction="spectrain", sharding=True):
+        trained(staged(strategy, sgd, "spectrain"))
+    assert_close(resumed(staged(strategy, sgd, "stash")), drained(2, "stash", [(0, 3), (3, 7)] * 2))
+
+
+def drained(stages, schedule, spans, data=INTERLEAVED):
+    """The weights of a pipeline that drains after each span of batches."""
+    reference = Accumulating(stages, schedule, 2)
+    for start, stop in spans:
+        reference.train(*(each[4 * start : 4 * stop] for each in data), 2)
+    return [w for stage in reference.w for w in stage]
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_whole_pipelines_shard_their_optimizer():
+    expected, state = once("two layers", lambda: trained(compiled(tanh_chain(2), sgd()))), StateSize()
+    strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
+    assert_close(trained(staged(strategy, sgd), state), expected)
+    assert strategy.extended.group.all_gather_stacked(np.array(state.size)).sum() == 49
+    model = staged(strategy, lambda: GradientAccumulation(sgd(), 2), "stash")
+    assert_close(trained(model), Accumulating(2, "stash", 4).trained(INTERLEAVED, 2))
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_rollback_with_batches_in_flight():
+    model = staged(tfdist.HierarchicalStrategy(pipelined=2), sgd, "spectrain", [1] * 4)
+    start = model.model.get_weights()
+    # The last stage sees the first half of a batch in its own step, and the second half in the next.
+    for sample, spans in ((7, [(3, 6), (6, 7)]), (16, [(0, 3), (5, 7)]), (27, [(0, 3)])):
+        labels, rollback = DATA[1].copy(), RollbackOnDivergence(every_steps=3)
+        labels[sample] = np.nan
+        found = trained(model, rollback, data=(DATA[0], labels), epochs=1)
+        assert_close(found, drained(4, "spectrain", spans, DATA))
+        assert rollback.rollbacks == 1
+        reset(model, start)
+
+
+@on_ranks(FOUR)
+def test_dgc_within_a_stage_is_dgc_on_as_many_ranks():
+    """The run resumes with another cut, so a residual must move to the ranks that now have its layer."""
+
+    def optimizer():
+        return DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5)
+
+    strategy = tfdist.HierarchicalStrategy(pipelined=2)
+    found = resumed(staged(strategy, optimizer, balance=(1, 2)), staged(strategy, optimizer, balance=(2, 1)))
+    with refused(IncompatibleFeaturesError, tied_over_ranks=True, dgc="DGC"):
+        trained(staged(strategy, optimizer, balance=(2, 2), build=tied))
+    assert_close(found, once("DGC on two ranks", two_dgc_ranks))
+
+
+def two_dgc_ranks():
+    """DGC is linear after the selection, so two optimizers that update one model in turn are two ranks."""
+    model = tanh_chain(3)
+    variables = model.trainable_variables
+    ranks = [DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5 / 2**0.5) for _ in range(2)]
+    for start in [*range(0, 28, 4)] * 2:
+        gradients = []
+        for rows in (slice(start, start + 2), slice(start + 2, start + 4)):
+            with tf.GradientTape() as tape:
+                loss = (tf.reduce_mean((model(DATA[0][rows]) - DATA[1][rows]) ** 2) + tf.add_n(model.losses)) / 2
+            gradients.append(tape.gradient(loss, variables))
+        for optimizer, own in zip(ranks, gradients, strict=True):
+            optimizer.apply_gradients(zip(own, variables, strict=True))
+    return model.get_weights()
+
+
+@on_ranks(FOUR, Layout(2, 2, "mpi"))
+def test_compression_keeps_a_residual_for_each_stage():
+    ranks = int(os.environ["OMPI_COMM_WORLD_SIZE"]) // 2
+    with mock.patch.object(socket, "gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"):
+        strategy = tfdist.HierarchicalStrategy(pipelined=ranks, compression="int8")
+    with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
+        model = staged(strategy, sgd, "spectrain")
+        found = trained(model, CheckpointAndResume("whole", every_steps=3))
+        assert_close(resumed(staged(strategy, sgd, "spectrain")), found, 1e-7)
+    exact = drained(2, "spectrain", [(0, 3), (3, 7)] * 2)
+    assert 1e-5 < max(np.abs(one - other).max() for one, other in zip(found, exact, strict=True)) < 0.01

@@ -1,0 +1,83 @@
+"""Asynchronous schedules in one process: micro-batches, accumulation and weight averages, against NumPy."""
+
+import keras
+import numpy as np
+
+from tests.errors import refused
+from tests.harness import Layout, on_ranks
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.pipeline.test_prediction import Reference, tanh_chain
+from tests.training import some_data
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import InvalidArgumentError
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.optimizers import GradientAccumulation
+from tfdist.pipeline import PipelineModel
+
+
+class Accumulating(Reference):
+    """Each stage updates after `count` backward passes, across epochs too, and then averages its weights."""
+
+    def __init__(self, stages, schedule, count):
+        super().__init__(tanh_chain(stages).get_weights(), stages, schedule)
+        self.count, self.pending = count, [[] for _ in range(stages)]
+        self.averages = [None] * stages if KERAS_3 else list(self.w)
+
+    def steps(self, k, i, staleness):
+        earlier = sum(stage == k and number < i for stage, number in self.activations)
+        return (len(self.pending[k]) + earlier) // self.count
+
+    def update(self, k, i, gradients):
+        self.pending[k].append(gradients)
+        if len(self.pending[k]) == self.count:
+            super().update(k, i, [np.mean(each, 0) for each in zip(*self.pending[k], strict=True)])
+            self.averages[k] = [(old + new) / 2 for old, new in zip(self.averages[k] or self.w[k], self.w[k], strict=True)]
+            self.pending[k] = []
+
+    def trained(self, data, microbatch, *, averaged=False):
+        for _ in range(2):
+            self.train(*data, microbatch)
+        return [w for stage in (self.averages if averaged else self.w) for w in stage]
+
+
+def sgd(**options):
+    return keras.optimizers.SGD(0.1, momentum=0.9, **options)
+
+
+def pipeline(stages, schedule, count, optimizer, **options):
+    model = PipelineModel(tanh_chain(stages), ["CPU:0"] * stages, schedule, balance=[1] * stages, async_microbatches=count)
+    return compiled(model, optimizer, **options)
+
+
+@on_ranks(Layout(1))
+def test_microbatches_and_weight_averages():
+    data, model = some_data(24), pipeline(4, "spectrain", 2, sgd(use_ema=True, ema_momentum=0.5))
+    fit(model, data)
+    assert_close(model.model.get_weights(), Accumulating(4, "spectrain", 2).trained(data, 2, averaged=True))
+    assert int(model.optimizer.iterations.numpy()) == 12
+    assert [step.experimental_get_tracing_count() for step in model._hidden.runner._compiled.values()] == [1] * 4
+    assert PipelineModel.from_config(model.get_config()).async_microbatches == 2
+    with refused(InvalidArgumentError, batch_size=1, microbatches=2):
+        fit(model, data, batch_size=1)
+    for schedule, count in (("gpipe", 2), ("stash", 0), ("stash", 1.5)):
+        with refused(InvalidArgumentError, async_microbatches=count):
+            pipeline(2, schedule, count, None)
+
+
+@on_ranks(Layout(1))
+def test_a_changing_loss_scale_xla_and_uneven_microbatches():
+    data, model = some_data(24), pipeline(3, "stash", 3, LossScaleOptimizer(sgd(), 2.0, 2), steps_per_execution=2, jit_compile=True)
+    fit(model, data, batch_size=6)
+    assert_close(model.model.get_weights(), Accumulating(3, "stash", 3).trained(data, 2))
+    model, plain = pipeline(2, "stale", 3, sgd()), compiled(tanh_chain(2), sgd())
+    assert_close(*(fit(each, some_data(7), batch_size=7).values() for each in (model, plain)))  # one batch has no delay
+    assert_close(model.model.get_weights(), plain.get_weights())
+
+
+@on_ranks(Layout(1))
+def test_each_stage_accumulates_across_epochs():
+    data = some_data(28)
+    for count, optimizer in [(1, GradientAccumulation(sgd(), 3)), *([(2, sgd(gradient_accumulation_steps=3))] if KERAS_3 else [])]:
+        fit(model := pipeline(3, "spectrain", count, optimizer), data)
+        assert_close(model.model.get_weights(), Accumulating(3, "spectrain", 3 * count).trained(data, 4 // count))
+        assert int(optimizer.iterations.numpy()) == 4

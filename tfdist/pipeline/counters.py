@@ -1,0 +1,46 @@
+"""The counters of an optimizer that the stages of an asynchronous pipeline use in turn, each at another batch."""
+
+from __future__ import annotations
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.capabilities import accumulates, accumulating, batches_of_update
+from tfdist._compat.optimizers.learning_rate import count_variable
+from tfdist._compat.variables import copies, unwrap
+from tfdist.pipeline.layers.keras_versions import step_number
+
+
+class Counters:
+    """Computes the step count and the number of accumulated batches from a `start`, at which all stages agree."""
+
+    def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
+        self._optimizer, self._wrapper, self.accumulates = optimizer, accumulating(optimizer), accumulates(optimizer)
+
+    def read(self) -> tf.Tensor:
+        """The start: the step count, the accumulated batches, and the batches of an update."""
+        return tf.constant([int(step_number(self._optimizer)), *batches_of_update(self._optimizer)], tf.int64)
+
+    def set(self, start: tf.Tensor, batches: tf.Tensor) -> None:
+        """Sets the counters to what they are after some batches."""
+        count, waiting, steps = tf.unstack(start)
+        if self._wrapper is None:  # Keras's own accumulation counts batches
+            _assign(count_variable(self._optimizer), count + batches)
+            return
+        position = _position(start, batches)
+        _assign(count_variable(self._optimizer), count + position // steps)
+        _assign(unwrap(self._wrapper._batch), tf.where(batches > 0, position % steps, waiting))
+
+    def updates_within(self, start: tf.Tensor, batches: tf.Tensor, following: int) -> int | tf.Tensor:
+        """How many of the batches that follow some others end with an update."""
+        return (_position(start, batches) % start[2] + following) // start[2] if self.accumulates else following
+
+
+def _position(start: tf.Tensor, batches: tf.Tensor) -> tf.Tensor:
+    """If `steps` was lowered below the accumulated batches, the next one updates."""
+    return tf.minimum(start[1], start[2] - 1) + batches
+
+
+def _assign(counter: tf.Variable, value: tf.Tensor) -> None:
+    for copy in copies(counter):
+        copy.assign(tf.cast(value, copy.dtype), read_value=False)

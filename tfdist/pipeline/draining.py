@@ -1,0 +1,46 @@
+"""What callbacks need to save and restore a `PipelineModel` within an epoch; with any other model, these do nothing."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from tfdist._compat.keras_version import keras
+
+
+def drain(model: keras.Model) -> None:
+    """Finishes the batches in flight, so that all stages have trained on the same ones; all ranks must call it."""
+    if _has_run(model) and model._hidden.iterator is not None:
+        model._hidden.runner.finish()
+
+
+def discard(model: keras.Model) -> None:
+    """Forgets the batches that an interrupted `fit` has left in flight, which `drain` would train on."""
+    if _has_run(model):
+        model._hidden.iterator = None
+
+
+@contextlib.contextmanager
+def restoring(model: keras.Model) -> Iterator[None]:
+    """The context in which all ranks restore a snapshot, which may or may not hold the stages of other ranks."""
+    drain(model)
+    yield
+    if _has_run(model) and model._hidden.owners is not None:
+        model._hidden.owners.begin_epoch(model, [part.model.variables for part in model._hidden.cut.parts])
+
+
+def loss_lag(model: keras.Model) -> float:
+    """How many of the batches so far are missing from the metrics."""
+    return float(model._hidden.runner.loss_lag) if _has_run(model) else 0.0
+
+
+def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
+    """Returns a function that puts back the batch that was read ahead by now, for when the data are rewound."""
+    if not hasattr(model, "tfdist_end_epoch"):
+        return lambda: None
+    reader, ahead = model._hidden.reader, model._hidden.reader.ahead
+    return lambda: setattr(reader, "ahead", ahead)
+
+
+def _has_run(model: keras.Model) -> bool:
+    return hasattr(model, "tfdist_end_epoch") and model._hidden.runner is not None

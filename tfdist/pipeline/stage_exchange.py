@@ -1,0 +1,55 @@
+"""The exchange phase of a pipeline over ranks."""
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.variables import unwrap
+from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.step.runner import StepRunner
+
+
+class ReplicaExchange:
+    """The `StageExchange` of one update of some variables, among the ranks that hold them."""
+
+    def __init__(self, runner: StepRunner, owners: StageRanks, variables: Sequence[tf.Variable]) -> None:
+        self._runner, self._owners, self._variables = runner, owners, list(map(unwrap, variables))
+        self.size, self._reductions = len(owners.pipelines), 0
+
+    def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies stay equal."""
+        pairs = zip(gradients, self._variables, strict=True)
+        others = {index: gradient for index, (gradient, variable) in enumerate(pairs) if not is_tied(variable)}
+        totals = dict(zip(others, self.exchange_dense(list(others.values())), strict=True))
+        for index, variable in sorted(enumerate(self._variables), key=lambda item: item[1].tfdist_order):
+            if index not in others:
+                with tf.control_dependencies(list(totals.values())):  # one order on all ranks
+                    (totals[index],) = self._runner.exchange_dense([gradients[index]], self._owners.tied[variable.tfdist_places])
+        return [totals[index] for index in range(len(gradients))]
+
+    def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        reducer, step = self._owners.reducer, self._runner.context.step
+        if reducer is None or step is None or not tensors:
+            return self._owners.all_reduce_over_pipelines(tensors)
+        name = f"weights {self._variables[0].tfdist_order}-{self._variables[-1].tfdist_order}"
+        step.reducer_state = self._runner.compression_state.current().within(name)
+        self._reductions += 1
+        return reducer.all_reduce(list(tensors), step.reducer_state.within(str(self._reductions)))
+
+    def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
+        if self.size == 1:
+            return selected
+        flat, peers = tf.reshape(selected, [-1]), self._owners.peers
+        lengths = tf.reshape(peers.all_gather(tf.shape(flat), "tfdist.stage.lengths"), [self.size])
+        longest = tf.reduce_max(lengths)
+        rows = tf.reshape(
+            peers.all_gather(tf.pad(flat, [[0, longest - tf.size(flat)]]), "tfdist.stage.sparse"), [self.size, longest]
+        )
+        return tf.reshape(tf.concat([rows[rank, : lengths[rank]] for rank in range(self.size)], 0), [-1, *selected.shape[1:]])
+
+    def clip(self, gradients: Sequence[tf.Tensor], norm: float) -> list[tf.Tensor]:
+        pairs = zip(gradients, self._variables, strict=True)
+        # Each stage that has a tied weight counts a part of it.
+        squares = tf.add_n([2 * tf.nn.l2_loss(tf.cast(each, tf.float32)) / len(variable.tfdist_places) for each, variable in pairs])
+        (total,) = self._runner.exchange_dense([squares], self._owners.along)
+        return list(tf.clip_by_global_norm(list(gradients), norm, use_norm=tf.sqrt(total))[0])

@@ -1,0 +1,124 @@
+"""Has an optimizer, which was built for the whole model, update some stages."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.applying import apply_reduced
+from tfdist._compat.optimizers.capabilities import wants_local
+from tfdist._compat.optimizers.nested import leaves, nested
+from tfdist._compat.optimizers.slots import index_of
+from tfdist._compat.variables import unwrap
+from tfdist.compatibility import Feature
+from tfdist.errors import UnsupportedError
+from tfdist.pipeline.stage_exchange import ReplicaExchange
+from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.step.components import Pairs
+from tfdist.step.features import optimizer_features
+from tfdist.step.runner import runner_of
+
+# The cross-replica update method in Keras 3, in Keras 2, and in its legacy optimizers.
+_UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_distributed_apply")
+_MAX_REDUCTIONS = 1000  # of a stage's update
+
+
+def update_stage(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks | None, stage: int | None) -> None:
+    """Reduces and applies gradients, some of which may be None; `stage` is the first of the stages, or None for all."""
+    variables, step = [variable for _, variable in pairs], runner_of(tf.distribute.get_strategy()).context.step
+    if owners is not None:  # other ranks wait for the gradient of a tied weight; the all-reduce would overwrite constant zeros
+        pairs = [(tf.minimum(tf.abs(unwrap(v)), 0) if g is None and is_tied(v) else g, v) for g, v in pairs]
+    pairs = [(gradient, variable) for gradient, variable in pairs if gradient is not None]
+    with contextlib.ExitStack() as stack:
+        for inner in leaves(optimizer) if KERAS_3 and stage is not None else ():
+            stack.enter_context(_having(inner, _narrowed(inner, variables)))
+            if not pairs:
+                inner._update_model_variables_moving_average(variables)
+        if owners is not None:
+            _update_over_ranks(optimizer, pairs, owners)
+        elif pairs:
+            if step is not None and stage is not None:
+                # Compression finds its residuals by this number, and a pipeline that fills or drains updates only some stages.
+                stack.enter_context(step.having(num_reductions=_MAX_REDUCTIONS * (stage + 1)))
+            optimizer.apply_gradients(pairs)
+
+
+def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks) -> None:
+    runner, variables = runner_of(tf.distribute.get_strategy()), [variable for _, variable in pairs]
+    exchange, is_local = ReplicaExchange(runner, owners, variables), any(map(wants_local, nested(optimizer)))
+    if not pairs and (is_local or Feature.GLOBAL_CLIPPING in optimizer_features(optimizer)):
+        message = "With this optimizer, each rank of a pipeline needs a weight that has a gradient: change `balance`."
+        raise UnsupportedError(message, optimizer=type(optimizer).__name__, rank=runner.group.rank)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_having(runner, {"stage": exchange}))
+        for inner in leaves(optimizer):
+            stack.enter_context(_having(inner, _across_ranks(inner, exchange, is_sharded=owners.is_sharded)))
+        if is_local:
+            with runner.context.having_share(tf.constant(1 / exchange.size)):  # of the noise that a callback may add
+                optimizer.apply_gradients(pairs)
+            return
+        context = tf.distribute.get_replica_context()
+        totals = context.merge_call(lambda _: exchange.exchange([gradient for gradient, _ in pairs]))
+        if hasattr(optimizer, "dynamic_growth_steps"):  # all ranks skip a step in which any stage has overflowed
+            is_finite = tf.reduce_all([tf.reduce_all(tf.math.is_finite(total)) for total in totals])
+            factor = tf.where(context.all_reduce("SUM", tf.cast(~is_finite, tf.float32)) > 0, math.nan, 1.0)
+            totals = [total * tf.cast(factor, total.dtype) for total in totals]
+        if pairs:
+            apply_reduced(optimizer, totals, variables)
+
+
+def _narrowed(inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]) -> dict[str, object]:
+    """Attributes that keep Keras 3 from averaging the weights, and resetting the accumulators, of other stages."""
+
+    def reset() -> None:
+        for variable in variables:
+            total = unwrap(inner._accumulated_gradients[index_of(inner, variable)])
+            total.assign(tf.zeros_like(total))
+
+    found: dict[str, object] = {"_backend_reset_gradient_accumulators": reset}
+    if inner.use_ema:
+        averages = [inner._model_variables_moving_average[index_of(inner, variable)] for variable in variables]
+        found |= {"_trainable_variables": variables, "_model_variables_moving_average": averages}
+    return found
+
+
+def _across_ranks(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange, *, is_sharded: bool) -> dict[str, object]:
+    """Attributes that make an optimizer clip by the norm of all stages, and update only this rank's shard."""
+
+    def clip_pairs(pairs: Pairs) -> Pairs:  # as legacy optimizers do
+        gradients, variables = zip(*pairs, strict=True)
+        return list(zip(exchange.clip(gradients, inner.global_clipnorm), variables, strict=True))
+
+    def update_shard(
+        update: Callable[..., object], strategy: tf.distribute.Strategy, pairs: Pairs, *args: object, **kwargs: object
+    ) -> object:
+        return runner_of(strategy).update(inner, list(pairs), lambda owned: update(strategy, owned, *args, **kwargs))
+
+    found: dict[str, object] = {}
+    if getattr(inner, "global_clipnorm", None):
+        found |= {
+            "_clip_gradients": functools.partial(exchange.clip, norm=inner.global_clipnorm),
+            "_global_clipnorm_fn": clip_pairs,
+        }
+    if is_sharded:
+        name = next(name for name in _UPDATES if hasattr(inner, name))
+        found[name] = functools.partial(update_shard, getattr(inner, name))
+    return found
+
+
+@contextlib.contextmanager
+def _having(target: object, attributes: Mapping[str, object]) -> Iterator[None]:
+    """Overrides attributes temporarily, without Keras's tracking."""
+    before = {name: value for name, value in vars(target).items() if name in attributes}
+    vars(target).update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            del vars(target)[name]
+        vars(target).update(before)
