@@ -6,7 +6,6 @@ import signal
 import keras
 import numpy as np
 import pytest
-import tensorflow as tf
 
 import tfdist
 from tests.elastic.test_fit import Slow, some_rows
@@ -16,6 +15,15 @@ from tfdist.sync import DiLoCo, LocalSGD
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
+
+BATCHES = np.arange(96).reshape(8, 12)
+
+
+def descend(kernel, batches):
+    x, y = some_rows(96)
+    for rows in batches:
+        kernel = kernel - 0.05 * 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / len(rows)
+    return kernel
 
 
 def train(strategy, epochs, callbacks=(), **settings):
@@ -78,16 +86,8 @@ def test_a_rank_that_is_lost_before_the_start_step_costs_nothing():
             os.kill(os.getpid(), signal.SIGKILL)
 
     model = train(strategy, 1, [keras.callbacks.LambdaCallback(on_train_batch_begin=die)])
-    x, y = some_rows(96)
-
-    def descend(kernel, batches):
-        for rows in batches:
-            kernel = kernel - 0.05 * 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / len(rows)
-        return kernel
-
-    batches = np.arange(96).reshape(8, 12)
-    start = descend(np.zeros((8, 1)), batches[:4])
-    expected = (descend(start, batches[4:, :6]) + descend(start, batches[4:, 6:])) / 2
+    start = descend(np.zeros((8, 1)), BATCHES[:4])
+    expected = (descend(start, BATCHES[4:, :6]) + descend(start, BATCHES[4:, 6:])) / 2
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
 
 
@@ -97,8 +97,11 @@ def check_joining(start_step):
     strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
     model = train(strategy, 16, [Slow()], use_ema=True)
     assert strategy.size == 3
-    expected = train(tf.distribute.get_strategy(), 16, use_ema=True)
-    np.testing.assert_allclose(model.get_weights()[0], expected.get_weights()[0], atol=1e-5)
+    kernel, average = np.zeros((8, 1)), None
+    for rows in 16 * list(BATCHES):
+        kernel = descend(kernel, [rows])
+        average = kernel if average is None else 0.99 * average + 0.01 * kernel
+    np.testing.assert_allclose(model.get_weights()[0], average, atol=1e-5)
 
 
 @on_ranks(Layout(2, 1, "tensorflow", most=3))

@@ -83,6 +83,8 @@ class LocalStepPolicy(SyncPolicy):
 
     def record_written(self, variables: list[tf.Variable]) -> None:
         if (call := current_call()) is not None:
+            if pipeline_features(call.model):  # its stages write to their own copies, unseen
+                variables = [*variables, *statistics_of(call.model)]
             self._written.setdefault(call.model, {}).update({id(variable): variable for variable in variables})
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
