@@ -13,13 +13,15 @@ from tests.comm.reducers.test_reducers import place_ranks
 from tests.elastic.test_fit import Death
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.references import once
 from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import first_copy
-from tfdist.callbacks import CheckpointAndResume
+from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
 from tfdist.cluster.launch import JOINING
 from tfdist.errors import StateLostError
+from tfdist.optimizers import GradientAccumulation, KFAC
 
 
 class Holders(keras.callbacks.Callback):
@@ -30,6 +32,12 @@ class Holders(keras.callbacks.Callback):
         table = self.model.distribute_strategy.extended.group.all_gather_stacked(held)
         assert (table.sum(0) == min(2, len(table))).all(), table
         assert table.any(1).all(), table
+
+
+def killed_after(steps):
+    death = Death(steps, "callback")
+    death.get_state, death.set_state = dict, lambda state: None  # or CheckpointAndResume warns of its attributes
+    return death
 
 
 def fall_behind(recovery, at_step):
@@ -54,7 +62,7 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
     if strategy.rank:
         fall_behind(recovery, at_step=3)
     with strategy.scope():
-        model = train_accumulating("scaled", [Death({0: 7, 2: 8}.get(strategy.rank, 99), "callback"), Holders()], epochs=3)
+        model = train_accumulating("scaled", [killed_after({0: 7, 2: 8}.get(strategy.rank, 99)), Holders()], epochs=3)
     assert (strategy.size, recovery.num_retraces) == (1, 0)
     assert_trained_as_in_one_process(model, "scaled", epochs=3)
 
@@ -65,7 +73,7 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
     strategy = HierarchicalStrategy(shard_optimizer=True)
     callbacks = [CheckpointAndResume("saved"), Holders(), keras.callbacks.ModelCheckpoint("model.keras")]
     with strategy.scope():
-        model = train_accumulating("by Keras", [*callbacks, Death(7 if strategy.rank < 2 else 99, "callback")])
+        model = train_accumulating("by Keras", [*callbacks, killed_after(7 if strategy.rank < 2 else 99)])
     for mine, saved in zip(model.optimizer.variables, keras.saving.load_model("model.keras").optimizer.variables, strict=True):
         np.testing.assert_array_equal(mine.numpy(), saved.numpy())
     with strategy.scope():
@@ -103,8 +111,36 @@ def test_losing_both_holders_is_an_error_and_a_job_that_is_not_elastic_resumes()
     checkpoints = CheckpointAndResume("saved")
     wait = keras.callbacks.LambdaCallback(lambda epoch, logs: checkpoints.wait())
     with strategy.scope(), refused(StateLostError, lost_shards=..., variable=...):
-        train_accumulating("by Keras", [checkpoints, wait, Death(7 if strategy.rank < 2 else 99, "callback")])
+        train_accumulating("by Keras", [checkpoints, wait, killed_after(7 if strategy.rank < 2 else 99)])
     with HierarchicalStrategy(communicator="local", elastic=False).scope():
         model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
     assert (model.history.epoch, model.distribute_strategy.num_replicas_in_sync) == ([1, 2], 2)
     assert_trained_as_in_one_process(model, "by Keras", epochs=3)
+
+
+def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled):
+    keras.utils.set_random_seed(1)
+    x, y = np.random.default_rng(0).normal(size=(2, 48, 64)).astype("float32")
+    x[24] *= np.nan if diverges else 1
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(64, "tanh"), keras.layers.Dense(64)])
+        model.compile(optimizer(), "mse", **compiled)
+    for _ in range(2):
+        model.fit(x, y, batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return np.concatenate([weight.ravel() for weight in model.get_weights()])
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
+def test_compression_kfac_and_a_rollback_to_before_a_loss():
+    place_ranks(pytest.MonkeyPatch(), per_host=1)
+    strategy, sgd = HierarchicalStrategy(shard_optimizer=True, compression="fp16"), lambda: keras.optimizers.SGD(0.1, 0.9)
+    alone = HierarchicalStrategy(communicator="local", elastic=False)
+
+    def check(name, optimizer, callbacks=(), deaths=(), **settings):
+        found = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
+        expected = once(("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings))
+        np.testing.assert_allclose(found, expected, atol=2e-4, err_msg=name)  # the rounding of fp16
+
+    check("K-FAC", lambda: GradientAccumulation(KFAC(0.1, damping=0.1), 2))
+    check("eager", lambda: keras.optimizers.Adafactor(0.01), run_eagerly=True)
+    check("rollback", sgd, [RollbackOnDivergence(every_steps=3)], [killed_after(1 if strategy.rank == 1 else 99)], diverges=True)

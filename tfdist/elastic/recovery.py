@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import functools
-import json
 import logging
 import os
 import pathlib
 import secrets
-import sys
 from collections.abc import Callable
 from typing import cast, TYPE_CHECKING
 
@@ -18,8 +16,7 @@ import tensorflow as tf
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import training_variables_of
-from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, NOBODY_LEFT, STATE_REFUSED
-from tfdist.cluster.settings import differences
+from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, STATE_REFUSED
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
@@ -34,10 +31,11 @@ from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.departures import Departures
+from tfdist.elastic.published import Published
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Retrier
-from tfdist.errors import RankMismatchError, UnsupportedError, UsageError
+from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
 from tfdist.plans.cost import Link, Network
 from tfdist.state.seeds import get_seed_state, set_seed_state
@@ -76,12 +74,12 @@ class ElasticRecovery(Recovery):
         # A backend without a transport has its own all-reduce.
         self._planner = Planner(communicator, algorithm) if communicator.backend.transport is not None else None
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
-        self._published: dict[str, str] = {}  # what workers may ask for before they join
+        self._published = Published(self.members)
         self._callback: JoinCallback | None = None
         self._awaits_state = self.skips_fit = self._has_stepped = False
         self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
         self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
-        coordinator.has_join_request = lambda: self.members.mesh.join_requests.answer(self._published)
+        coordinator.has_join_request = self._published.answer
         if self.is_joining:
             runner.group.first_random_stream = secrets.randbits(20)  # the other ranks keep theirs
         if self.is_joining and self._planner is not None:
@@ -148,26 +146,15 @@ class ElasticRecovery(Recovery):
     def has_just_joined(self) -> bool:
         return self._callback is not None and self._callback.has_just_joined
 
-    def _ask(self, name: str) -> bytes:
-        """Fetches what the job has published under a name."""
-        try:
-            return bytes.fromhex(self.members.mesh.ask(name))
-        except ConnectionError as error:
-            _log.error("%s", error)
-            raise SystemExit(NOBODY_LEFT) from error
-
     def share(self, message: bytes) -> bytes:
         self._num_shared += 1
-        name = f"decision {self._num_shared}"
-        message = self._ask(name) if self.is_joining else message
-        self._published[name] = message.hex()
-        return message
+        return self._published.share(f"decision {self._num_shared}", message)
 
     def share_start(self) -> None:
         """Publishes the initial seeds, or on a joining worker adopts them."""
         if self.is_joining:
-            set_seed_state(self._ask("start"))
-        self._published["start"] = get_seed_state().hex()
+            set_seed_state(self._published.ask("start"))
+        self._published.publish("start", get_seed_state())
 
     def join(self) -> None:
         """Joins the running job."""
@@ -178,12 +165,8 @@ class ElasticRecovery(Recovery):
             pathlib.Path(os.environ[JOINED]).touch()
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
-        name, text = f"settings of fit {self._num_fits}", json.dumps(settings(), sort_keys=True, default=str)
-        if self.is_joining and not self.skips_fit:
-            if different := differences([json.loads(self._ask(name)), json.loads(text)]):
-                message = "This joining worker (as rank 1) trains differently from the job: use the same script and packages."
-                raise RankMismatchError(message, differences="; ".join(different))
-        self._published[name] = sys.intern(text.encode().hex())  # usually the same as in the previous `fit`
+        compares = self.is_joining and not self.skips_fit
+        self._published.publish_settings(f"settings of fit {self._num_fits}", settings(), compares=compares)
 
     def is_prepared(self) -> bool:
         self._prepared += 1
@@ -202,10 +185,9 @@ class ElasticRecovery(Recovery):
         """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
-            self._published.setdefault(name, dumps((position, get_seed_state())).hex())
+            self._published.publish(name, dumps((position, get_seed_state())), replaces=False)
             return
-        self._published[name] = self._ask(name).hex()
-        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(bytes.fromhex(self._published[name])))
+        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(self._published.share(name, b"")))
         if position:
             resume(*position)
         set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
@@ -225,12 +207,12 @@ class ElasticRecovery(Recovery):
         self._has_stepped, self._callback = False, None
         self.end_fit()
         if self.is_joining:
-            number, seeds = cast(tuple[int, bytes], loads(self._ask("fit")))
+            number, seeds = cast(tuple[int, bytes], loads(self._published.ask("fit")))
             self.skips_fit = number > self._num_fits
             if not self.skips_fit:
                 set_seed_state(seeds)
         self._end_if_too_few()
-        self._published["fit"] = dumps((self._num_fits, get_seed_state())).hex()
+        self._published.publish("fit", dumps((self._num_fits, get_seed_state())))
         if self.skips_fit:
             arguments["epochs"] = arguments.get("initial_epoch", 0)
 

@@ -19,8 +19,8 @@ from tfdist.cluster.topology import Topology
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
+from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.plans.assignment import assign_to_ranks
-from tfdist.sharding.hooks import hook_updates
 from tfdist.sharding.on_demand import OnDemandState
 from tfdist.state.initial_values import fingerprint
 from tfdist.state.placement import placement_of

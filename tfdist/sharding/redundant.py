@@ -18,8 +18,8 @@ from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, host_variable, size_bytes
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import StateLostError
+from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.plans.assignment import assign_holders
-from tfdist.sharding.hooks import hook_updates
 from tfdist.state.chunks import chunk_indices, read_chunk, view_of
 from tfdist.state.placement import Owned, placement_of, REPLICATED, set_placement
 from tfdist.step.components import Pairs, Updater
