@@ -6,27 +6,26 @@ from typing import TypeVar
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.python.distribute import cross_device_ops, distribute_utils
 from tensorflow.python.distribute.values import Mirrored
 
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
-from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
 from tfdist.comm.backends.local import connect
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
-from tfdist.comm.reducers.factory import ReducerFactory
+from tfdist.comm.mirroring import mirror
 from tfdist.comm.reducers.elastic import ElasticReducer
+from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.comm.reducers.subgroup import SubgroupReducer
+from tfdist.comm.sparse import begin_sparse
 from tfdist.comm.step_clock import StepClock
-from tfdist.comm.tensors import Copies, copies_of, gather_strings, Gradient, host_variable, merge_duplicates
+from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable
 from tfdist.errors import RankMismatchError, UnsupportedError
-from tfdist.xla.placement import short_name
 from tfdist.xla.scopes import Outside, outside_xla
 
 _Batch = TypeVar("_Batch")
@@ -190,7 +189,8 @@ class ProcessGroup:
         dense = [index for index, copies in enumerate(values) if not isinstance(copies[0], tf.IndexedSlices)]
         tensors = [values[index] for index in dense]
         with outside_xla(Outside.DYNAMIC):
-            sparse = {i: self._begin_sparse(values[i], merges_slices) for i in sorted(set(range(len(values))) - set(dense))}
+            others = sorted(set(range(len(values))) - set(dense))
+            sparse = {i: begin_sparse(values[i], self._executor, self.active_world.has_peers, merges_slices) for i in others}
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
@@ -199,35 +199,13 @@ class ProcessGroup:
         with outside_xla(Outside.DYNAMIC):
             return [totals[i] if i in totals else sparse[i]() for i in range(len(values))]
 
-    def _begin_sparse(self, copies: Copies, merges: bool) -> Callable[[], tf.IndexedSlices]:
-        if not self.device:
-            return lambda: self._all_reduce_sparse(copies, merges)
-        gather = self._executor.all_gather if self.active_world.has_peers else None
-        return begin_sparse_all_reduce(copies, self._executor.local, gather, merges=merges)
-
-    def _all_reduce_sparse(self, copies: Copies, merges: bool) -> tf.IndexedSlices:
-        merge = merge_duplicates if merges else lambda slices: slices
-        with tf.device(copies[0].device):
-            local = copies[0]
-            if len(copies) > 1:
-                values = self._executor.local.concatenate([copy.values for copy in copies])
-                local = tf.IndexedSlices(values, tf.concat([copy.indices for copy in copies], 0), local.dense_shape)
-            local = merge(local)
-        if not self.active_world.has_peers:
-            return local
-        values, indices = self._executor.all_gather(local.values), self._executor.all_gather(local.indices)
-        return merge(tf.IndexedSlices(values, indices, local.dense_shape))
-
     def sum_locally(self, values: list[Copies]) -> list[tf.Tensor]:
         """Sums each dense value over this rank's devices."""
         return self._executor.local.all_reduce(values)
 
     def mirror(self, totals: Sequence[Gradient | None], destinations: Sequence[object]) -> list[Mirrored | Gradient | None]:
         """Each value on the devices of its destination, a variable or a distributed value; None stays None."""
-        given = [total.values if isinstance(total, tf.IndexedSlices) else total for total in totals]
-        found = iter(self._executor.local.broadcast([tensor for tensor in given if tensor is not None]))
-        pairs = zip(totals, destinations, strict=True)
-        return [None if total is None else _mirrored(total, copies_of(next(found)), to) for total, to in pairs]
+        return mirror(totals, destinations, self._executor.local)
 
     def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Each value as its owner has it."""
@@ -283,16 +261,6 @@ class ProcessGroup:
         """Reads a batch; while steps are timed, this counts as input time."""
         clock = self._executor.clock
         return next_batch() if clock is None else clock.reading(next_batch)
-
-
-def _mirrored(total: Gradient, copies: list[tf.Tensor] | None, destination: object) -> Mirrored | Gradient:
-    """Takes the copies that a collective has made, if they are on the right devices; else TensorFlow copies."""
-    devices = [] if copies is None else list(map(short_name, cross_device_ops.get_devices_from(destination)))
-    if copies is None or devices != [short_name(copy.device) for copy in copies]:
-        return cross_device_ops.simple_broadcast(total, destination, always_mirrored=True)
-    if isinstance(total, tf.IndexedSlices):
-        copies = [tf.IndexedSlices(copy, total.indices, total.dense_shape) for copy in copies]
-    return distribute_utils.regroup(tuple(copies), wrap_class=Mirrored)
 
 
 class LocalGroup(ProcessGroup):

@@ -9,9 +9,8 @@ from typing import Literal, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.calls import current_call, is_running, mentions_replicas, passes_whole_batch
+from tfdist._compat.calls import current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist.comm.backends.subgroup import Subgroup
@@ -20,9 +19,7 @@ from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
-from tfdist.data.batches import count_samples, is_nonempty, take_shard
-from tfdist.data.fingerprint import fingerprint_of, numbered
-from tfdist.data.local_shards import LocalShards
+from tfdist.data.batches import is_nonempty
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
@@ -31,7 +28,7 @@ from tfdist.state.store import StateStore
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
-from tfdist.step.batch_shard import BatchShard
+from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater, Weights
 from tfdist.step.context import StepContext
@@ -108,7 +105,7 @@ class StepRunner:
         group.has_constants |= group.active_world.is_elastic and mentions_replicas(call)
 
         def phases(function: Callable[..., object], shards: Batch) -> tuple[object, dict[str, tf.Tensor]]:
-            self._count_samples(step, shards, kwargs)  # the step's barrier
+            count_shards(step, (shards, kwargs), group, self.sync)  # the step's barrier
             outputs = replicas(function, shards, kwargs)  # compute; the optimizer calls `exchange` and `update`
             publish_variables(step, self.context, self.all_reduce)
             return outputs, mean_outputs(outputs, self.context, self.all_reduce) if is_custom and not step.is_prediction else {}
@@ -125,8 +122,8 @@ class StepRunner:
             group.is_isolated = self.sync.is_local_step(call)
             if not group.is_isolated:
                 self.sync.before_synchronous_step()
-            shards = self._shard(batch)
-            step.are_nonempty = [is_nonempty(each) for each in self._of_replicas((shards, kwargs))]
+            shards = shard_batch(batch, group, self.sync, self.inputs, checks_input=self.options.checks_input)
+            step.are_nonempty = [is_nonempty(each) for each in of_replicas((shards, kwargs), group)]
             is_sharded = self.weights.begin_step()
             traced = functools.partial(self.weights.partition, step, run_phases) if is_sharded else run_phases
             compiles = jit and not tf.executing_eagerly()
@@ -143,41 +140,6 @@ class StepRunner:
         """Whether the steps of a model run under `tfdist.dataflow`."""
         is_open = model is not None and not self.options.is_pipeline
         return is_open and self.options.loss_reduction == "auto" and has_user_code(model)
-
-    def _shard(self, batch: Batch) -> Batch:
-        """Gives each replica its shard, where the input has not: Keras hands over some batches whole."""
-        if batch and isinstance(batch[0], LocalShards):
-            return (batch[0].distributed(), *batch[1:])
-        call = current_call()
-        is_client = self.group.is_isolated and self.sync.has_client_data
-        if not (passes_whole_batch(call) or (batch and (is_client or self.inputs.reads_global_batches(call)))):
-            return batch
-        batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
-        with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
-            if not is_client and self.options.checks_input:
-                self.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
-            shards, num_replicas = self.group.local_shards()
-            return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
-
-    def _count_samples(self, step: Step, batch: Batch, kwargs: Keywords) -> None:
-        """Learns each local replica's share of the global batch."""
-        world = self.group.active_world
-        counts = list(map(count_samples, self._of_replicas((batch, kwargs))))
-        is_known = None not in counts
-        with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
-            total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
-            if world.has_peers:
-                is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
-                total = self.group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
-            if self.group.is_isolated and not hasattr(step.model, "tfdist_features"):  # a pipeline records its own
-                self.sync.record_samples(total if is_known else 1)
-            step.samples, step.counts = (total, counts) if is_known else (None, None)
-            if is_known and (world.has_peers or not _are_equal_constants(counts)):
-                pairs = zip(counts, step.are_nonempty, strict=True)
-                step.shards = [BatchShard.create(world.num_replicas, count, total, nonempty) for count, nonempty in pairs]
-
-    def _of_replicas(self, values: object) -> list[object]:
-        return [distribute_utils.select_replica(index, values) for index in range(self.group.active_world.num_local)]
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch; called across replicas.
@@ -309,8 +271,3 @@ class StepRunner:
 def runner_of(strategy: tf.distribute.Strategy) -> StepRunner:
     """The step runner of any strategy; under one that is not ours, its reductions stay in this process."""
     return strategy.extended.runner if is_ours(strategy) else StepRunner(group_of(strategy))
-
-
-def _are_equal_constants(counts: list[tf.Tensor]) -> bool:
-    sizes = {None if size is None else int(size) for size in map(tf.get_static_value, counts)}
-    return len(sizes) == 1 and None not in sizes

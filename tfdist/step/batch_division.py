@@ -1,0 +1,62 @@
+"""Divides the batch of a step among the replicas, and counts their samples."""
+
+from __future__ import annotations
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils
+
+from tfdist._compat.calls import current_call, is_running, passes_whole_batch
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.batches import count_samples, take_shard
+from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.local_shards import LocalShards
+from tfdist.data.tracker import InputTracker
+from tfdist.step.analysis.tracing import Batch
+from tfdist.step.batch_shard import BatchShard
+from tfdist.step.components import SyncPolicy
+from tfdist.step.step import Step
+
+
+def shard_batch(batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: InputTracker, *, checks_input: bool) -> Batch:
+    """Gives each replica its shard, where the input has not: Keras hands over some batches whole."""
+    if batch and isinstance(batch[0], LocalShards):
+        return (batch[0].distributed(), *batch[1:])
+    call = current_call()
+    is_client = group.is_isolated and sync.has_client_data
+    if not (passes_whole_batch(call) or (batch and (is_client or inputs.reads_global_batches(call)))):
+        return batch
+    batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
+    with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
+        if not is_client and checks_input:
+            group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+        shards, num_replicas = group.local_shards()
+        return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
+
+
+def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncPolicy) -> None:
+    """Learns each local replica's share of the global batch."""
+    world = group.active_world
+    counts = list(map(count_samples, of_replicas(arguments, group)))
+    is_known = None not in counts
+    with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
+        total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
+        if world.has_peers:
+            is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
+            total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
+        if group.is_isolated and not hasattr(step.model, "tfdist_features"):  # a pipeline records its own
+            sync.record_samples(total if is_known else 1)
+        step.samples, step.counts = (total, counts) if is_known else (None, None)
+        if is_known and (world.has_peers or not _are_equal_constants(counts)):
+            pairs = zip(counts, step.are_nonempty, strict=True)
+            step.shards = [BatchShard.create(world.num_replicas, count, total, nonempty) for count, nonempty in pairs]
+
+
+def of_replicas(values: object, group: ProcessGroup) -> list[object]:
+    """What each local replica has of distributed values."""
+    return [distribute_utils.select_replica(index, values) for index in range(group.active_world.num_local)]
+
+
+def _are_equal_constants(counts: list[tf.Tensor]) -> bool:
+    sizes = {None if size is None else int(size) for size in map(tf.get_static_value, counts)}
+    return len(sizes) == 1 and None not in sizes
