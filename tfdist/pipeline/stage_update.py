@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import tensorflow as tf
 
@@ -17,14 +17,13 @@ from tfdist._compat.optimizers.slots import index_of
 from tfdist._compat.variables import unwrap
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
+from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.pipeline.stage_exchange import ReplicaExchange
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.step.components import Pairs
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import runner_of
 
-# The cross-replica update method in Keras 3, in Keras 2, and in its legacy optimizers.
-_UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_distributed_apply")
 _MAX_REDUCTIONS = 1000  # of a stage's update
 
 
@@ -54,10 +53,13 @@ def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owne
     if not pairs and (is_local or Feature.GLOBAL_CLIPPING in optimizer_features(optimizer)):
         message = "With this optimizer, each rank of a pipeline needs a weight that has a gradient: change `balance`."
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, rank=runner.group.rank)
+    if owners.is_sharded:
+        hook_updates(optimizer, reduces_to_owners=False)
     with contextlib.ExitStack() as stack:
         stack.enter_context(_having(runner, {"stage": exchange}))
         for inner in leaves(optimizer):
-            stack.enter_context(_having(inner, _across_ranks(inner, exchange, is_sharded=owners.is_sharded)))
+            if getattr(inner, "global_clipnorm", None):
+                stack.enter_context(_having(inner, _clipping(inner, exchange)))
         if is_local:
             with runner.context.having_share(tf.constant(1 / exchange.size)):  # of the noise that a callback may add
                 optimizer.apply_gradients(pairs)
@@ -87,28 +89,14 @@ def _narrowed(inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable
     return found
 
 
-def _across_ranks(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange, *, is_sharded: bool) -> dict[str, object]:
-    """Attributes that make an optimizer clip by the norm of all stages, and update only this rank's shard."""
+def _clipping(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange) -> dict[str, object]:
+    """Attributes that make an optimizer clip by the norm of all stages."""
 
     def clip_pairs(pairs: Pairs) -> Pairs:  # as legacy optimizers do
         gradients, variables = zip(*pairs, strict=True)
         return list(zip(exchange.clip(gradients, inner.global_clipnorm), variables, strict=True))
 
-    def update_shard(
-        update: Callable[..., object], strategy: tf.distribute.Strategy, pairs: Pairs, *args: object, **kwargs: object
-    ) -> object:
-        return runner_of(strategy).update(inner, list(pairs), lambda owned: update(strategy, owned, *args, **kwargs))
-
-    found: dict[str, object] = {}
-    if getattr(inner, "global_clipnorm", None):
-        found |= {
-            "_clip_gradients": functools.partial(exchange.clip, norm=inner.global_clipnorm),
-            "_global_clipnorm_fn": clip_pairs,
-        }
-    if is_sharded:
-        name = next(name for name in _UPDATES if hasattr(inner, name))
-        found[name] = functools.partial(update_shard, getattr(inner, name))
-    return found
+    return {"_clip_gradients": functools.partial(exchange.clip, norm=inner.global_clipnorm), "_global_clipnorm_fn": clip_pairs}
 
 
 @contextlib.contextmanager
