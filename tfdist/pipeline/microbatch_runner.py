@@ -43,7 +43,8 @@ class MicrobatchRunner:
 
     def _step(self, batches: list[Batch]) -> None:
         for batch, share in self._stages.shard(batches):
-            self._train(batch, share)
+            with self._stages.unless_empty(share):
+                self._train(batch, share)
         self._stages.average_statistics()
 
     def _train(self, batch: Batch, share: tf.Tensor) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
 
 import tensorflow as tf
@@ -200,6 +200,19 @@ class Stages:
             return [(batch, tf.ones([])) for batch in batches]
         mine = tf.cast(tf.stack([count_samples(batch) for batch in batches]), tf.float32)
         return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._all_reduce([mine])[0])), strict=True))
+
+    @contextmanager
+    def unless_empty(self, share: tf.Tensor) -> Iterator[None]:
+        """In here a shard without samples, whose batch statistics are NaN, has zero gradients and changes no statistics."""
+        variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
+        if self._owners is not None or not variables:
+            yield
+            return
+        before = [variable.read_value() for variable in variables]
+        with self._runner.context.having_share(share):
+            yield
+        for variable, value in zip(variables, before, strict=True):
+            variable.assign(tf.where(share > 0, variable.read_value(), value), read_value=False)
 
     def average_statistics(self) -> None:
         """Averages the layers' statistics, such as those of batch normalization, over all pipelines."""
