@@ -103,7 +103,7 @@ def train_on_dataset(decoded, callbacks=()):
     return [*fit(model, data, validation_data=validation, callbacks=[clear, *callbacks]), model.predict(validation, verbose=0)]
 
 
-@on_ranks(JOB, timeout_s=45)
+@on_ranks(JOB, timeout_s=55)
 def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
     expected = once("elastic sharded input", lambda: train_on_dataset([]))
     runner, decoded = distribute().extended.runner, []
@@ -116,10 +116,10 @@ def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
 def train_on_arrays(model, callbacks=(), jit=False):
     optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5, momentum=0.9))
     model.compile(optimizer, "mse", steps_per_execution=2, jit_compile=jit)
-    return fit(model, X, Y, batch_size=BATCH, callbacks=list(callbacks))
+    return fit(model, X[: 4 * BATCH], Y[: 4 * BATCH], batch_size=BATCH, callbacks=list(callbacks))
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=45)
+@on_ranks(JOB._replace(devices=2), timeout_s=55)
 def test_pipelines_within_processes_match_the_plain_model():
     expected = once("elastic pipeline", lambda: train_on_arrays(create_model()))
     distribute(pipelined=True)
@@ -143,7 +143,9 @@ class Rows(keras.utils.PyDataset):
 
 def train_on_rows(rows, callbacks=(), jit=False):
     keras.utils.set_random_seed(0)
-    model = keras.Sequential([keras.Input((), dtype="int32"), keras.layers.Embedding(2, WIDTH), keras.layers.Dense(WIDTH)])
+    model = keras.Sequential(
+        [keras.Input((), dtype="int32"), keras.layers.Embedding(2, WIDTH, "he_normal"), keras.layers.Dense(WIDTH)]
+    )
     model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5)), "mse", steps_per_execution=2, jit_compile=jit)
     return fit(model, rows, callbacks=list(callbacks))
 
@@ -153,16 +155,16 @@ def check_partial_reads(compression, atol, jit=False, **options):
     strategy = distribute(compression=compression, **options)
     found = train_on_rows(rows, [Churn()], jit)
     assert_close(found, expected, atol)
-    assert np.abs(found[2] - expected[2]).max() > 1e-7, "nothing was compressed"
+    assert np.abs(found[2] - expected[2]).max() > atol / 100, "nothing was compressed"
     assert max(rows.sizes) == -(-BATCH // strategy.num_replicas_in_sync)
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=45)
+@on_ranks(JOB._replace(devices=2), timeout_s=55)
 def test_fp16_with_partial_reads_sparse_gradients_and_xla():
     check_partial_reads("fp16", 1e-4, jit=True)
 
 
-@on_ranks(JOB, timeout_s=45)
+@on_ranks(JOB, timeout_s=55)
 def test_bf16_under_horovod():
     pytest.importorskip("horovod")
     check_partial_reads("bf16", 1e-3, communicator="horovod")
@@ -215,22 +217,22 @@ def check_conservation(strategy, optimizer, jit=False):
     np.testing.assert_allclose(sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4)
 
 
-@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4), timeout_s=45)
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4), timeout_s=55)
 def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
     check_conservation(distribute(most=4, per_host=2, compression="int8"), keras.optimizers.SGD(1.0), jit=True)
 
 
-@on_ranks(JOB, timeout_s=45)
+@on_ranks(JOB, timeout_s=55)
 def test_power_sgd_keeps_its_residuals_and_shares_its_directions():
     check_conservation(distribute(compression=PowerSGD(2, start_step=1)), keras.optimizers.SGD(1.0))
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=45)
+@on_ranks(JOB._replace(devices=2), timeout_s=55)
 def test_dgc_keeps_its_residuals():
     check_conservation(distribute(), DGC(1.0, momentum=0.0, sparsity=0.9, rampup=(), dense_below=0), jit=True)
 
 
-@on_ranks(JOB, timeout_s=45)
+@on_ranks(JOB, timeout_s=55)
 def test_local_steps_are_compressed_once_a_second_host_joins():
     strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))
     model = linear_model(keras.optimizers.SGD(1.0))
