@@ -33,7 +33,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         reread = getattr(given.get("x"), "tfdist_reread", None)
         self._distributed_dataset: tf.data.Dataset = for_elastic_steps(self._distributed_dataset, distribute_strategy, reread)
         self.iterator: object = None  # of the dataset, from the first step on
-        self._first = self._last = 0
+        self._first = self._last = self._num_replayed = 0
         self._start: TrainingPosition | None = None
         self._order, self._is_reading = BatchOrder(), False
         if getattr(self._distributed_dataset, "is_per_rank", False):
@@ -78,9 +78,10 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
                 self.data_adapter.py_dataset.on_epoch_end()
                 if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
                     self.data_adapter._epoch += 1
-        for index in range(position.iterators - self.iterators_made(position.iterators)):
+        for _ in range(position.iterators - self.iterators_made(position.iterators)):
             iter(self._distributed_dataset)
-            if index < epochs:  # Keras reads at most one an epoch
+            if self._num_replayed < epochs:  # Keras reads at most one an epoch
+                self._num_replayed += 1
                 advance_nested_shuffles(self._distributed_dataset._dataset)
 
     def try_step(self, model: keras.Model) -> None:
