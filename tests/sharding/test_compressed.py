@@ -75,11 +75,12 @@ def check(hosts, compression, options, *, sent=None, **training):
         loss = tf.reduce_mean(linear(Y, plain(X)))
     gradients, weights = [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)], model.get_weights()
     errors = [np.abs(old - STEPS * g - new).max() for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)]
-    assert (compression != "powersgd") * 1e-3 < max(errors) / max(np.abs(each).max() for each in gradients) < ERRORS[compression]
+    error = max(errors) / max(np.abs(each).max() for each in gradients)
+    assert (compression != "powersgd") * 1e-3 < error < ERRORS[compression], error
     assert_equal_on_all_ranks(strategy, weights)
     if sent is not None:
         total = strategy.extended.group.all_gather_stacked(np.array(counts[-1] - counts[2])).sum()
-        assert total / (STEPS - 3) / MODEL_BYTES == pytest.approx(sent, rel=0.1, abs=0.03)
+        assert total / (STEPS - 3) / MODEL_BYTES == pytest.approx(sent, rel=0.1, abs=0.03), total
     return model
 
 
@@ -103,7 +104,11 @@ def test_gradients_are_compressed_and_weights_are_not():
 def test_hosts_with_several_ranks():
     check("aabb", "fp16", {"shard_optimizer": True}, sent=1 / 2 + 3 / 2)  # the ring of the weights crosses twice
     check("abab", "int8", {"shard_optimizer": "hosts"}, sent=2 / 4)
-    check("aabb", "powersgd", {"shard_optimizer": "hosts"}, sent=0.15)
+    check("aabb", "powersgd", {"shard_optimizer": "hosts", "algorithm": "ring"}, sent=3 * 0.064)  # factors and biases
+
+
+@on_ranks(Layout(4, 1, "tensorflow"))
+def test_sharded_weights_on_hosts_with_several_ranks():
     check("aabb", "bf16", {"shard_weights": True}, sent=1 / 2 + 3 / 2)
     check("aabb", "int8", {"shard_weights": "hosts"}, sent=2 / 4, scales=True)
 

@@ -16,6 +16,7 @@ from tfdist.plans.buckets import cut_owner_bucket, full_bytes, plan_owner_bucket
 from tfdist.xla.scopes import is_compiled
 
 _MIN_CHUNK_BYTES = 2**20
+_SLACK = 1.02  # so that a bias adds no message to those that its kernel fills
 
 
 class OwnerReducer:
@@ -82,8 +83,8 @@ class Chunks:
         self._shapes = [copies[0].shape for copies in values]
         sizes = [shape.num_elements() * dtype.size for shape, dtype in zip(self._shapes, dtypes, strict=True)]
         buckets = plan_owner_buckets(sizes, [dtype.name for dtype in dtypes], owners, full_bytes(sum(sizes), fusion_bytes))
+        shard_bytes = int(_SLACK * max(fusion_bytes // ranks, _MIN_CHUNK_BYTES))
         # In a compiled step cutting and joining are copies, which pay only for a bucket that dwarfs the others.
-        shard_bytes = max(fusion_bytes // ranks, _MIN_CHUNK_BYTES)
         shard_bytes = 2 * max([shard_bytes, *sizes]) if is_compiled() else shard_bytes
         messages = [message for bucket in buckets for message in cut_owner_bucket(bucket, sizes, owners, shard_bytes)]
         chunks, numbers = list(itertools.chain(*messages)), itertools.count()
