@@ -1,12 +1,12 @@
 """How fast and how exactly does a job recover that uses sharding, accumulation, mixed precision and XLA at once?
 
-    python benchmarks/elastic_sharding.py              about 4 minutes
+    python benchmarks/elastic_sharding.py              about 5 minutes
     python benchmarks/elastic_sharding.py --repeats 1
 
 Four elastic ranks train a perceptron twice, with a sharded Adam and two batches per update. In the second run rank 1 is killed by
 SIGKILL between two batches of an update. Reported are the seconds from the kill to the end of the next step, and the distance
 between the two runs' weights, relative to how far training has moved them. Half precision rounds each rank's gradient, so it
-depends on how a batch is divided; float32 without XLA is the control for that, and for compiling a new local batch size.
+depends on how a batch is divided; float32 without XLA is the control for that.
 
 Writes benchmarks/results/elastic_sharding.json.
 """
@@ -91,6 +91,7 @@ def work(case: str, width: int, folder: pathlib.Path, environ: dict[str, str]) -
         result = {
             "model_mb": disturbed.nbytes / 1e6,
             "next_step_s": ends_s[KILLED_BEFORE] - float((folder / "killed").read_text()),
+            "slowest_later_step_s": float(np.diff(ends_s[KILLED_BEFORE:]).max()),
             "usual_step_s": ends_s[-1] - ends_s[-2],
             "retraces": strategy.extended.runner.recovery.num_retraces,
             "relative_distance": float(np.linalg.norm(disturbed - undisturbed) / np.linalg.norm(undisturbed)),

@@ -8,9 +8,10 @@ import time
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 from tests.comm.reducers.test_reducers import place_ranks
-from tests.elastic.test_fit import Death
+from tests.elastic.test_fit import Death, some_rows
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
@@ -21,7 +22,7 @@ from tfdist._compat.variables import first_copy
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
 from tfdist.cluster.launch import JOINING
 from tfdist.errors import StateLostError
-from tfdist.optimizers import GradientAccumulation, KFAC
+from tfdist.optimizers import DGC, GradientAccumulation, KFAC
 
 
 class Holders(keras.callbacks.Callback):
@@ -44,8 +45,8 @@ def fall_behind(recovery, at_step):
     """Fails a step on this rank after the others have committed it, as if its last message had not arrived."""
     train_step, steps = recovery._train_step, []
 
-    def fail_once(step):
-        steps.append(train_step(step))
+    def fail_once(*args):
+        steps.append(train_step(*args))
         if len(steps) == at_step:
             time.sleep(0.5)
             recovery.members.mesh.mark_broken()
@@ -144,3 +145,38 @@ def test_compression_kfac_and_a_rollback_to_before_a_loss():
     check("K-FAC", lambda: GradientAccumulation(KFAC(0.1, damping=0.1), 2))
     check("eager", lambda: keras.optimizers.Adafactor(0.01), run_eagerly=True)
     check("rollback", sgd, [RollbackOnDivergence(every_steps=3)], [killed_after(1 if strategy.rank == 1 else 99)], diverges=True)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
+def test_compiling_for_fewer_ranks_leaves_no_trace():
+    strategy, sizes = HierarchicalStrategy(shard_optimizer=True), []
+    group = strategy.extended.group
+    group.reconfigure = lambda world, reconfigure=group.reconfigure: sizes.append(world.size) or reconfigure(world)
+
+    def train(strategy, *callbacks, **compiled):
+        keras.utils.set_random_seed(1)
+        data = tf.data.Dataset.from_tensor_slices(some_rows(72)).map(lambda x, y: (2 * x, y)).batch(9)
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
+            model.compile(keras.optimizers.SGD(0.05, 0.9), "mse", **compiled)
+        return [model.fit(data, shuffle=False, verbose=0, callbacks=list(callbacks)).history["loss"], *model.get_weights()]
+
+    found = train(strategy, killed_after(2 if strategy.rank == 1 else 99), jit_compile=True, steps_per_execution=2)
+    assert sizes == [2, 3, 2, 3, 2]
+    for mine, theirs in zip(found, once("precompiled", lambda: train(tf.distribute.get_strategy())), strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
+def test_gradients_that_dgc_accumulates_locally_are_never_applied_twice():
+    """Each update adds 1. In the first a rank falls behind; in the third one is lost, with a third of one of two batches."""
+    strategy = HierarchicalStrategy()
+    if strategy.rank == 2:
+        fall_behind(strategy.extended.runner.recovery, at_step=2)
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model.compile(GradientAccumulation(DGC(1.0, momentum=0.0), 2), "mae")
+    death = killed_after(5 if strategy.rank == 1 else 99)
+    pause = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: time.sleep(0.5 * (batch == 4)))  # all commit it
+    model.fit(np.ones((48, 1)), np.full((48, 1), 99.0), batch_size=6, verbose=0, callbacks=[pause, death])
+    np.testing.assert_allclose(model.get_weights()[0], 4 - 1 / 6, atol=1e-5)

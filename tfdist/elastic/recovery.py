@@ -31,6 +31,7 @@ from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.departures import Departures
+from tfdist.elastic.precompile import precompile
 from tfdist.elastic.published import Published
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.residuals import Residuals
@@ -76,7 +77,7 @@ class ElasticRecovery(Recovery):
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
         self._published = Published(self.members)
         self._callback: JoinCallback | None = None
-        self._awaits_state = self.skips_fit = self._has_stepped = False
+        self._awaits_state = self.skips_fit = self._has_stepped = self._precompiles = False
         self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
         self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
         coordinator.has_join_request = self._published.answer
@@ -98,23 +99,27 @@ class ElasticRecovery(Recovery):
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=False))
         self._residuals.track(model)
         if not self._has_stepped:
-            self._has_stepped = True
+            self._has_stepped = self._precompiles = True
             self._departures.limit_stalls()
             self._runner.updater.release(model.optimizer)
         pending = self._runner.sync.pending_steps
         if pending is None:
             self._runner.updater.before_step()
-            step = functools.partial(self._train_step, step)
+            step = functools.partial(self._train_step, step, model)
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=True, residuals=self._residuals))
         if not pending:  # workers can join only while all ranks have the same weights
             self._retrier.admit()
         return step()
 
-    def _train_step(self, step: Callable[[], object]) -> object:
+    def _train_step(self, step: Callable[[], object], model: keras.Model) -> object:
         """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are of another step then."""
         self._end_if_too_few()
         self._runner.updater.rebalance()
-        return step()
+        result = step()
+        if self._precompiles:  # afterwards, since a first step may create variables
+            self._precompiles = False
+            precompile(step, model, self._runner, min_ranks() or 1)
+        return result
 
     def wrap_steps(self, model: keras.Model) -> None:
         for name in ("train_function", "test_function", "predict_function"):
@@ -233,7 +238,7 @@ class ElasticRecovery(Recovery):
             self._reducer.stop()
 
     def reconfigure(self) -> None:
-        control = self._control
+        control, self._precompiles = self._control, False
         hosts, devices = control.all_gather_host_names(), control.all_gather_array(np.array([self._group.active_world.num_local]))
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
@@ -261,7 +266,7 @@ class ElasticRecovery(Recovery):
         self.members.mesh.leave_group()
 
     def transfer_state(self) -> None:
-        control, callback = self._control, self._callback
+        control, callback, self._precompiles = self._control, self._callback, True
         if callback is None:
             raise UsageError("Workers can join only during `fit`.")
         try:

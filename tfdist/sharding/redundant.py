@@ -29,6 +29,8 @@ from tfdist.xla.scopes import outside_xla
 _Result = TypeVar("_Result")
 _Shard: TypeAlias = list[tf.Variable]
 """The slots that one optimizer has for one weight."""
+_UNSHARDED = (1, -1)
+"""The role outside of `fit`: every rank holds the state, and whichever is rank 0 sends."""
 
 
 class _Redundant(Owned):
@@ -137,7 +139,7 @@ class RedundantSharding(Updater):
         if completed:
             for shard in self._gather(model.optimizer):
                 set_placement(shard, REPLICATED)
-                _role(shard).assign([1, 0])
+                _role(shard).assign(_UNSHARDED)
             if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
                 self._shards, self._gathered = [], None
 
@@ -199,7 +201,7 @@ class RedundantSharding(Updater):
 
     def _assign(self, shard: _Shard, holders: Sequence[int]) -> None:
         world = self._group.global_world
-        _role(shard).assign([int(world.rank in holders), sum(world.topology.devices[: holders[0]])])
+        _role(shard).assign([int(world.rank in holders), int(world.rank == holders[0])])
         if world.rank not in holders:
             _free(shard)
 
@@ -209,8 +211,8 @@ def _update_if_held(
 ) -> tf.Tensor:
     """Returns this rank's term of the new weight."""
     with tf.device("CPU:0"):
-        holds, sender = tf.unstack(_role(shard).read_value())
-        is_holder, is_sender = holds > 0, sender == replica
+        holds, sends = tf.unstack(_role(shard).read_value())
+        is_holder, is_sender = holds > 0, (sends > 0) | ((sends < 0) & (replica == 0))
     # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must not pass for a holder's.
     tf.cond(is_holder, lambda: apply([pair]), lambda: _free(shard))
     copy = first_copy(pair[1])
@@ -219,9 +221,9 @@ def _update_if_held(
 
 
 def _role(shard: _Shard) -> tf.Variable:
-    """Whether this rank holds a shard, and the first replica of the rank that sends its weight; outside of `fit` all hold it."""
+    """Whether this rank holds a shard, and whether it sends the new weight."""
     if "tfdist_role" not in vars(shard[0]):
-        shard[0].tfdist_role = host_variable([1, 0], tf.int64)
+        shard[0].tfdist_role = host_variable(_UNSHARDED, tf.int64)
     return shard[0].tfdist_role
 
 
