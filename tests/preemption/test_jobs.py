@@ -118,10 +118,13 @@ def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(t
 def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(tmp_path, options):
     script = """
 from tfdist.pipeline import PipelineModel
+class Hooked(keras.layers.Dense):
+    def call(self, inputs):
+        return hooked(super().call(inputs))
 for number, widths in enumerate([(4,), (600, 600, 600), ()]):  # one small message, buckets in the background, a pipeline
     tf.distribute.experimental_set_strategy(None)
     with tfdist.HierarchicalStrategy(pipelined=False if widths else 2).scope():
-        model = create_hooked(*widths) if widths else create(keras.layers.Dense(4), keras.layers.Dense(4, activation=hooked))
+        model = create_hooked(*widths) if widths else create(keras.layers.Dense(4), Hooked(4))
         model = model if widths else PipelineModel(model, schedule="gpipe", microbatches=1, balance=[1, 2])
         model.compile("sgd", "mse")
     writer = keras.callbacks.Callback()
