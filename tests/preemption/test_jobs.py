@@ -132,7 +132,7 @@ for number, widths in enumerate([(4,), (600, 600, 600), ()]):  # one small messa
     try:
         fit(model, writer, at(3, [1], lambda: is_due.append(True)))
     except tf.errors.InvalidArgumentError if rank else tfdist.RankMismatchError as error:
-        print("raised", "boom" in str(error), time.time() - os.path.getmtime("failed") < 5)
+        print("raised", "boom" in str(error), time.time() - os.path.getmtime("failed") < 5, error)
     pathlib.Path(f"raised {number}").touch()
     is_due.clear()
     try:

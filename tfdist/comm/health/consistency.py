@@ -9,7 +9,7 @@ import numpy as np
 
 from tfdist.errors import RankMismatchError
 
-_PREAMBLE = re.compile(r"$|\s(?!\s*\(0\))|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error")
+_PREAMBLE = re.compile(r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error")
 
 
 def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
@@ -29,11 +29,13 @@ def describe_error(error: BaseException) -> str:
     r"""An error in one short line, for other ranks; TensorFlow gives the cause only after the stack that built the operation.
 
     Example:
-        >>> describe_error(OSError("Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\nNo memory\nat all"))
+        >>> describe_error(OSError("Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\n{{node a}} No memory"))
         'OSError: No memory'
     """
-    lines = (line for line in str(error).splitlines() if not _PREAMBLE.match(line))
-    return f"{type(error).__name__}: {next(lines, str(error)).strip()}".splitlines()[0][:400]
+    lines = re.sub(r"\{\{.*?\}\} ?", "", str(error)).splitlines()
+    causes = dict.fromkeys(line.strip() for line in lines if not _PREAMBLE.match(line))
+    causes = causes if "[[" in str(error) else dict.fromkeys(list(causes)[:1])  # only TensorFlow's span several lines
+    return f"{type(error).__name__}: {' '.join(causes or lines[:1])}"[:400]
 
 
 @functools.lru_cache(maxsize=64)
