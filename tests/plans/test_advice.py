@@ -1,4 +1,6 @@
+import json
 import math
+import pathlib
 
 import pytest
 
@@ -106,3 +108,15 @@ def test_a_sample_is_quick_to_time(shapes):
     sample = sample_shapes(shapes)
     assert 0 < len(sample) <= 24
     assert sum(map(math.prod, sample)) <= 1.5 * 2**23
+
+
+def test_every_codec_is_within_25_percent_of_the_benchmark():
+    stored = json.loads((pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "advice.json").read_text())["found"]
+    writes = {"default": "", "dgc": DGC, **{name: f"compression={name!r}" for name in ("bf16", "fp16", "int8", "powersgd")}}
+    assert stored
+    for case in stored.values():
+        codecs = {name: Compression(**each) for name, each in case["compressions"].items()}
+        found = {each.write: each for each in predict_settings(Job(**case["job"]), Network.from_dict(case["network"]), codecs)}
+        for name, write in writes.items():
+            assert 1000 * found[write].step_s == pytest.approx(case["measured_ms"][name], rel=0.25)
+        assert 1000 * found["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s > case["measured_ms"]["local+int8"]

@@ -31,7 +31,7 @@ _POLICIES = {"every step": {}, **{write.removeprefix("sync=tfdist.sync."): polic
 Times = dict[int, dict[str, float]]  # seconds, by number of devices and algorithm
 _MAX_SLOWDOWN = 10.0
 _ADVICE = """Predicted. ms: per step. MB sent: per host. GB: per host, without activations.
-likely: if compute and transfer are off by 1.15 x, and overheads by 1.5 x
+likely: if compute and transfer are off by 1.15 x, overheads by 1.5 x, and a round of local steps by 0.2 s
 gradients: rounded or delayed
 weights: differ from single-process training
 Best is the setting that changes least, among those within 10 % of the fastest.

@@ -14,6 +14,7 @@ _AS_GOOD = 1.1  # a smaller speed-up is not worth changing the results
 _EQUAL = 1.02  # a smaller difference is within the error of the prediction
 _SAMPLE_TENSORS, _SAMPLE_ELEMENTS = 24, 2**23
 _TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5  # factors, either way: of compute and transfer, and of what an exchange adds to them
+_ROUND_ERROR_S = 0.2  # a round of local SGD ends eagerly, which no probe times; rounds have taken up to 0.18 s longer
 _SCATTER_SHARE = 0.6  # of an elementwise codec's work; the all-gather has the rest
 
 # These two are fitted, to the models "dense", "conv" and "wide" of benchmarks/advice.py.
@@ -197,7 +198,9 @@ def _with_sync_policy(job: Job, suffix: str, each: _Exchange) -> Iterator[Settin
 
     for write, (policy, copies) in SYNC_POLICIES.items() if job.ranks > 1 else ():
         setting = _setting(job, write + suffix, each, functools.partial(step_s, policy), job.slots + copies)
-        yield setting._replace(changes=2, sent_bytes=each.sent_bytes / policy.get("every_steps", 1))
+        every = policy.get("every_steps", 1)
+        high_s = setting.high_s + (_ROUND_ERROR_S / every if every > 1 else 0)
+        yield setting._replace(changes=2, sent_bytes=each.sent_bytes / every, high_s=high_s)
 
 
 def _setting(job: Job, write: str, each: _Exchange, step_s: Callable[[float], float], state: float) -> Setting:
