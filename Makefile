@@ -11,7 +11,7 @@ ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -118,6 +118,9 @@ image-test: .venv/tested ## Build the image and train in it, about 8 minutes; ne
 gpu-image-test: ## Build the GPU image without a GPU, about 10 minutes; needs the same
 	./tools/gpu_image_test.sh
 
+install-test: ## Install a wheel and a git URL in new environments, and train on 2 ranks with each; about 3 minutes
+	./tools/install_test.sh $(PYTHON)
+
 newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 minutes; needs the same
 	./tools/newcomer_test.sh
 
@@ -130,6 +133,9 @@ audit-kernels: ## Write the extract of GPU kernels that the audit uses, from Ten
 
 soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
 	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
+
+soak-features: .venv/tested ## Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run
+	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
 
 soak-elastic: .venv/tested ## Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes
 	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)

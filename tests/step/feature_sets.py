@@ -1,0 +1,219 @@
+"""One small training that takes any set of features, and the set whose result it must have.
+
+The lossy methods lose nothing on this data, so that one plain Keras process is their oracle too. Both large gradients have rank 2,
+which PowerSGD sends exactly, and only an eighth of the one that DGC sparsifies is not zero.
+"""
+
+import contextlib
+import os
+import signal
+from typing import NamedTuple
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.comm.reducers.test_reducers import place_ranks
+from tests.rank import this_rank
+from tests.training import dense
+from tfdist import callbacks, optimizers, sync
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.pipeline import PipelineModel
+
+INPUTS, BATCH, SAMPLES, EPOCHS = 256, 12, 45, 2
+SYNCS = {
+    "local SGD": lambda: sync.LocalSGD(2),
+    "DiLoCo": lambda: sync.DiLoCo(2, start_step=2),
+    "hosts": lambda: sync.LocalSGD(2, scope="hosts"),
+    "fragments": lambda: sync.LocalSGD(4, fragments=2),
+    "stale": lambda: sync.BoundedStaleness(1),
+    "proximal": lambda: sync.FederatedAveraging(proximal=0.5),
+}
+
+
+class FeatureSet(NamedTuple):
+    ranks: int = 1
+    launcher: str = "none"
+    devices: int = 1
+    elastic: bool = False
+    xla: bool = False
+    eager: bool = False
+    sharding: str = ""
+    compression: str = ""
+    algorithm: str = "auto"
+    sync: str = ""
+    pipeline: str = ""
+    optimizer: str = "Adam"
+    accumulation: str = ""
+    clips: bool = False
+    ema: bool = False
+    precision: str = ""
+    steps_per_execution: int = 1
+    custom_step: bool = False
+    checkpoints: str = ""
+    rollback: bool = False
+
+    def __str__(self):
+        return " ".join(f"{name}={value!r}" for name, value in self._asdict().items() if value != self._field_defaults[name])
+
+    @property
+    def is_asynchronous(self):
+        return self.pipeline.startswith("spectrain")
+
+    @property
+    def loses_a_rank(self):
+        """Local steps and residuals are lost with their rank, by design."""
+        return self.elastic and not self.sync and self.compression != "powersgd"
+
+    @property
+    def oracle(self):
+        """Only the features that define the result: one process, unless ranks take steps of their own."""
+        optimizer = "SGD" if self.optimizer == "DGC" else self.optimizer
+        plain = FeatureSet(optimizer=optimizer, accumulation=self.accumulation, clips=self.clips, ema=self.ema)
+        if self.sync or self.is_asynchronous:  # a checkpoint ends a round, and flushes a pipeline
+            plain = plain._replace(checkpoints=self.checkpoints and "saved")
+        if self.is_asynchronous:
+            return plain._replace(pipeline="spectrain", rollback=self.rollback)
+        return plain._replace(ranks=self.ranks, launcher="mpi", sync=self.sync) if self.sync else plain
+
+    @property
+    def tolerance(self):
+        """Of each weight's change, relative to its norm: a few times the rounding error of the coarsest number format."""
+        rounding = {"fp16": 2e-3, "bf16": 2e-2, "int8": 4e-2}.get(self.compression, 2e-4)
+        return rounding + (1e-2 if self.precision == "float16" else 0)
+
+
+CHOICES = {
+    "devices": [2],
+    "elastic": [True],
+    "xla": [True],
+    "eager": [True],
+    "sharding": ["optimizer", "weights", "optimizer", "weights", "optimizer within hosts", "weights within hosts"],
+    "compression": ["fp16", "bf16", "int8", "powersgd"],
+    "algorithm": ["engine", "binary_blocks"],
+    "sync": list(SYNCS),
+    "pipeline": ["gpipe", "spectrain", "1f1b over ranks", "spectrain over ranks"],
+    "optimizer": ["DGC", "DGC", "LARS", "KFAC"],
+    "accumulation": ["wrapper", "argument"],
+    "clips": [True],
+    "ema": [True],
+    "precision": ["loss scaling", "float16"],
+    "steps_per_execution": [2],
+    "custom_step": [True],
+    "checkpoints": ["resumed"],
+    "rollback": [True],
+}
+ODDS = {"eager": 0.3, "sharding": 3, "compression": 2, "pipeline": 1.5, "xla": 1.5, "accumulation": 1.5}
+
+
+def draw(rng):
+    """A set of two to five features, on a layout where each of them does something."""
+    odds = np.array([ODDS.get(name, 1.0) for name in CHOICES])
+    names = rng.choice(list(CHOICES), rng.integers(2, 6), replace=False, p=odds / odds.sum())
+    drawn = FeatureSet(**{name: CHOICES[name][rng.integers(len(CHOICES[name]))] for name in names})
+    launcher = ["mpi", "mpi", "tensorflow", "horovod"][rng.integers(3 if drawn.algorithm == "binary_blocks" else 4)]
+    replicates_stages = "ranks" in drawn.pipeline and (drawn.sharding or drawn.compression or drawn.optimizer == "DGC")
+    ranks = 4 if replicates_stages or "hosts" in drawn.sharding or drawn.sync == "hosts" else 3 if drawn.loses_a_rank else 2
+    if drawn.optimizer in ("DGC", "KFAC"):  # DGC clips each rank's gradient, and neither has these arguments of Keras
+        drawn = drawn._replace(clips=False, ema=False, accumulation=drawn.accumulation and "wrapper")
+    return drawn._replace(
+        ranks=ranks,
+        launcher="tensorflow" if drawn.elastic else launcher,
+        devices=1 if drawn.pipeline else drawn.devices,
+        xla=drawn.xla and not drawn.eager,
+    )
+
+
+class Custom(keras.Sequential):
+    def train_step(self, data):
+        x, y = data
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean((self(x, training=True) - y) ** 2)
+            scaled = self.optimizer.scale_loss(loss)
+        self.optimizer.apply_gradients(zip(tape.gradient(scaled, self.trainable_weights), self.trainable_weights, strict=True))
+        return {"loss": loss}
+
+
+class Interrupted(Exception):
+    pass
+
+
+def interrupt():
+    raise Interrupted
+
+
+def before_batch(epoch, batch, action):
+    epochs = []
+    return keras.callbacks.LambdaCallback(
+        on_epoch_begin=lambda index, logs: epochs.append(index),
+        on_train_batch_begin=lambda index, logs: (epochs[-1], index) >= (epoch, batch) and action(),
+    )
+
+
+def strategy_of(features):
+    if features.ranks == 1:
+        return tf.distribute.get_strategy()
+    pipelined = 2 if "ranks" in features.pipeline else bool(features.pipeline)
+    what, _, within = features.sharding.partition(" within ")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        place_ranks(monkeypatch, per_host=features.ranks // 2)  # compression is between hosts
+        return tfdist.HierarchicalStrategy(
+            ["CPU:0", "CPU:1"][: 2 if pipelined is True else features.devices],
+            fusion_bytes=2**20,  # which makes both large weights large enough to shard
+            compression=features.compression or None,
+            algorithm=features.algorithm,
+            pipelined=pipelined,
+            sync=SYNCS[features.sync]() if features.sync else None,
+            elastic=features.elastic,
+            **({f"shard_{what}": within or True} if what else {}),
+        )
+
+
+def optimizer_of(features):
+    given = {"global_clipnorm": 0.5} if features.clips else {}
+    given |= {"use_ema": True, "ema_momentum": 0.5} if features.ema else {}
+    given |= {"gradient_accumulation_steps": 2} if features.accumulation == "argument" else {}
+    optimizer = {
+        "Adam": lambda: keras.optimizers.Adam(0.003, epsilon=1e-2, **given),
+        "SGD": lambda: keras.optimizers.SGD(0.01, 0.9),
+        "DGC": lambda: optimizers.DGC(0.01, 0.9, sparsity=0.8, rampup=(), momentum_masking=False),
+        "LARS": lambda: optimizers.LARS(0.01, trust_coefficient=0.1, **given),
+        "KFAC": lambda: optimizers.KFAC(0.003, damping=0.3, factor_update_steps=1, inverse_update_steps=2),
+    }[features.optimizer]()
+    if features.accumulation == "wrapper":
+        optimizer = optimizers.GradientAccumulation(optimizer, 2)
+    return LossScaleOptimizer(optimizer, initial_scale=16.0, dynamic_growth_steps=3) if features.precision else optimizer
+
+
+def model_of(features):
+    """The compiled model, and its initial weights."""
+    dtype = "mixed_float16" if features.precision == "float16" else None
+    layers = [dense(64, 1, use_bias=False, dtype=dtype), dense(96, 2, activation="tanh", dtype=dtype), dense(2, 3)]
+    model = (Custom if features.custom_step else keras.Sequential)([keras.Input((INPUTS,)), *layers])
+    initial = model.get_weights()
+    if features.pipeline:
+        model = PipelineModel(model, None, features.pipeline.split()[0], 1 if features.is_asynchronous else 2, [1, 2])
+    how = {"jit_compile": features.xla, "run_eagerly": features.eager, "steps_per_execution": features.steps_per_execution}
+    model.compile(optimizer_of(features), "mse", **how)
+    return model, initial
+
+
+def train(features, folder):
+    """How each weight has changed. The last batch of an epoch does not divide evenly."""
+    codes = np.random.default_rng(this_rank() if features.sync == "proximal" else 0).normal(size=(SAMPLES, 2))
+    x = codes @ np.random.default_rng(9).normal(size=(2, INPUTS)) * (np.arange(INPUTS) % 8 == 0)
+    strategy = strategy_of(features)
+    for is_interrupted in [True, False] if features.checkpoints == "resumed" else [False]:
+        given = [callbacks.CheckpointAndResume(folder, every_steps=2)] if features.checkpoints else []
+        given += [callbacks.RollbackOnDivergence(every_steps=2)] if features.rollback else []
+        given += [before_batch(1, 2, interrupt)] if is_interrupted else []
+        if features.loses_a_rank:
+            given.append(before_batch(0, 1, lambda: this_rank() == 1 and os.kill(os.getpid(), signal.SIGKILL)))
+        with strategy.scope():
+            model, initial = model_of(features)
+        with pytest.raises(Interrupted) if is_interrupted else contextlib.nullcontext():
+            model.fit(x.astype("float32"), np.sin(codes).astype("float32"), BATCH, EPOCHS, 0, given, shuffle=False)
+    trained = model.model if features.pipeline else model
+    return [after - before for after, before in zip(trained.get_weights(), initial, strict=True)]

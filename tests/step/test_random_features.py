@@ -1,0 +1,105 @@
+"""Random sets of features: each trains as its oracle does, or is refused with a reason from the compatibility table.
+
+`make soak-features` draws 200. TFDIST_TEST_ONLY=3,17 repeats some of them.
+"""
+
+import collections
+import faulthandler
+import os
+import pathlib
+import pickle
+import tempfile
+
+import keras
+import numpy as np
+import pytest
+
+from tests.harness import Layout, RanksFailed, run_on_ranks
+from tests.rank import this_rank
+from tests.step.feature_sets import draw, train
+from tfdist.compatibility import CONFLICTS
+from tfdist.errors import IncompatibleFeaturesError
+
+COUNT, SEED = int(os.environ.get("TFDIST_TEST_SETS", "2")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
+ONLY = [int(index) for index in os.environ.get("TFDIST_TEST_ONLY", "").split(",") if index] or range(COUNT)
+LIMIT_S = int(os.environ.get("TFDIST_TEST_LIMIT_S", "180"))
+
+
+def train_all():
+    """On each rank: writes what each set gives."""
+    folder = pathlib.Path(os.environ["TFDIST_TEST_FOLDER"])
+    for index, features in enumerate(pickle.loads((folder / "sets").read_bytes())):
+        faulthandler.dump_traceback_later(LIMIT_S, exit=True)
+        try:
+            result = train(features, folder / f"checkpoints-{index}")
+        except IncompatibleFeaturesError as error:
+            result = str(error)
+        (folder / f"{index}.{this_rank()}").write_bytes(pickle.dumps(result))
+
+
+def launch(sets, layout, folder):
+    """Yields each set with its ranks' results, or with how they failed; the sets after a failure get a new job."""
+    folder, failure = pathlib.Path(tempfile.mkdtemp(dir=folder)), None
+    (folder / "sets").write_bytes(pickle.dumps(sets))
+    try:
+        run_on_ranks(train_all, layout, LIMIT_S * (len(sets) + 1), {"TFDIST_TEST_FOLDER": str(folder)})
+    except RanksFailed as error:
+        failure = error
+    for index, features in enumerate(sets):
+        files = [folder / f"{index}.{rank}" for rank in range(layout.processes) if rank not in layout.lost]
+        results = [pickle.loads(file.read_bytes()) for file in files if file.exists()]
+        if len(results) < len(files):
+            yield features, failure
+            yield from launch(sets[index + 1 :], layout, folder) if sets[index + 1 :] else ()
+            return
+        was_spared = layout.lost and isinstance(results[0], str)  # a refusal comes before the rank is killed
+        yield features, failure if failure and features == sets[-1] and not was_spared else results
+
+
+def run(sets, folder):
+    """Sets of one layout share a job, unless they are elastic."""
+    jobs = collections.defaultdict(list)
+    for each in dict.fromkeys(sets):
+        layout = Layout(each.ranks, 2, each.launcher, lost=(1,) if each.loses_a_rank else ())
+        jobs[layout, each.elastic and each].append(each)
+    return {features: result for (layout, _), some in jobs.items() for features, result in launch(some, layout, folder)}
+
+
+def has_trained(results):
+    return not isinstance(results, RanksFailed) and not any(isinstance(result, str) for result in results)
+
+
+def verdict(features, results, expected):
+    """Either "equal", "refused", or what is wrong."""
+    if isinstance(results, RanksFailed):
+        return f"failed: {results}"
+    if not has_trained(results):
+        is_listed = any(all(conflict.reason in str(result) for result in results) for conflict in CONFLICTS)
+        return "refused" if is_listed else f"failed: not refused on all ranks with a reason from the table: {results}"
+    if not has_trained(expected):
+        return f"failed: its oracle: {expected}"
+    pairs = [pair for result in results for pair in zip(result, expected[0], strict=True)]
+    error = np.max([np.linalg.norm(mine - other) / np.linalg.norm(other) for mine, other in pairs])
+    if not all(np.array_equal(*pair) for result in results for pair in zip(result, results[0], strict=True)):
+        return f"wrong: the ranks' weights differ, and are {error:.1e} from the oracle's"
+    return "equal" if error <= features.tolerance else f"wrong: the relative error is {error:.1e}"
+
+
+def drawn():
+    rng, sets = np.random.default_rng(SEED), {}
+    while len(sets) <= max(ONLY):
+        sets[draw(rng)] = None
+    return {index: features for index, features in enumerate(sets) if index in ONLY}
+
+
+@pytest.mark.skipif(keras.__version__ < "3", reason="the program is written for Keras 3")
+@pytest.mark.timeout(0)  # each set has its limit
+def test_random_sets_of_features(tmp_path):
+    sets = drawn()
+    found = run(sets.values(), tmp_path)
+    oracles = run([each.oracle for each, results in found.items() if has_trained(results)], tmp_path)
+    verdicts = {index: verdict(each, found[each], oracles.get(each.oracle)) for index, each in sets.items()}
+    for index, text in verdicts.items():
+        print(f"set {index}: {sets[index]}: {text}", found[sets[index]][0] if text == "refused" else "")
+    print(collections.Counter(text.partition(":")[0] for text in verdicts.values()))
+    assert [index for index, text in verdicts.items() if text not in ("equal", "refused")] == []
