@@ -63,3 +63,21 @@ def test_mpi_continues_with_the_remaining_ranks(tmp_path):
         found = [file[name] for name in file.files]
     for mine, theirs in zip(found, once("short elastic fit", lambda: train_long(epochs=10)), strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+COMPRESSING_SCRIPT = """
+from tests.elastic.test_features import assert_close, distribute, once, Rows, train_on_rows
+from tests.elastic.test_fit import Death
+expected = once("elastic rows", lambda: train_on_rows(Rows()))
+strategy = distribute(elastic=True, compression="fp16")
+assert_close(train_on_rows(Rows(), [Death(4 if strategy.rank == 1 else 99, "callback")]), expected, 1e-4)
+assert strategy.size == 2 and strategy.extended.group.elastic_reducer.is_connected
+open(f"done{strategy.rank}", "w").close()
+"""
+
+
+def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
+    skip_unless_installed("mpi")
+    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "3", sys.executable, "-c", forked(COMPRESSING_SCRIPT)]
+    done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0 and len(list(tmp_path.glob("done*"))) == 2, done.stderr[-3000:]

@@ -103,7 +103,7 @@ def train_on_dataset(decoded, callbacks=()):
     return [*fit(model, data, validation_data=validation, callbacks=[clear, *callbacks]), model.predict(validation, verbose=0)]
 
 
-@on_ranks(JOB, timeout_s=55)
+@on_ranks(JOB)
 def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
     expected = once("elastic sharded input", lambda: train_on_dataset([]))
     runner, decoded = distribute().extended.runner, []
@@ -119,7 +119,7 @@ def train_on_arrays(model, callbacks=(), jit=False):
     return fit(model, X[: 4 * BATCH], Y[: 4 * BATCH], batch_size=BATCH, callbacks=list(callbacks))
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=55)
+@on_ranks(JOB._replace(devices=2))
 def test_pipelines_within_processes_match_the_plain_model():
     expected = once("elastic pipeline", lambda: train_on_arrays(create_model()))
     distribute(pipelined=True)
@@ -156,15 +156,15 @@ def check_partial_reads(compression, atol, jit=False, **options):
     found = train_on_rows(rows, [Churn()], jit)
     assert_close(found, expected, atol)
     assert np.abs(found[2] - expected[2]).max() > atol / 100, "nothing was compressed"
-    assert max(rows.sizes) == -(-BATCH // strategy.num_replicas_in_sync)
+    assert max(rows.sizes) == len(range(strategy.extended.group.world.first_replica, BATCH, strategy.num_replicas_in_sync))
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=55)
+@on_ranks(JOB._replace(devices=2))
 def test_fp16_with_partial_reads_sparse_gradients_and_xla():
     check_partial_reads("fp16", 1e-4, jit=True)
 
 
-@on_ranks(JOB, timeout_s=55)
+@on_ranks(JOB)
 def test_bf16_under_horovod():
     pytest.importorskip("horovod")
     check_partial_reads("bf16", 1e-3, communicator="horovod")
@@ -217,22 +217,22 @@ def check_conservation(strategy, optimizer, jit=False):
     np.testing.assert_allclose(sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4)
 
 
-@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4), timeout_s=55)
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
 def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
     check_conservation(distribute(most=4, per_host=2, compression="int8"), keras.optimizers.SGD(1.0), jit=True)
 
 
-@on_ranks(JOB, timeout_s=55)
+@on_ranks(JOB)
 def test_power_sgd_keeps_its_residuals_and_shares_its_directions():
     check_conservation(distribute(compression=PowerSGD(2, start_step=1)), keras.optimizers.SGD(1.0))
 
 
-@on_ranks(JOB._replace(devices=2), timeout_s=55)
+@on_ranks(JOB._replace(devices=2))
 def test_dgc_keeps_its_residuals():
     check_conservation(distribute(), DGC(1.0, momentum=0.0, sparsity=0.9, rampup=(), dense_below=0), jit=True)
 
 
-@on_ranks(JOB, timeout_s=55)
+@on_ranks(JOB)
 def test_local_steps_are_compressed_once_a_second_host_joins():
     strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))
     model = linear_model(keras.optimizers.SGD(1.0))
