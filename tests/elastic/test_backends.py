@@ -80,4 +80,5 @@ def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
     command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "3", sys.executable, "-c", forked(COMPRESSING_SCRIPT)]
     done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
-    assert done.returncode == 0 and len(list(tmp_path.glob("done*"))) == 2, done.stderr[-3000:]
+    assert done.returncode == 0, done.stderr[-3000:]
+    assert len(list(tmp_path.glob("done*"))) == 2, done.stderr[-3000:]
