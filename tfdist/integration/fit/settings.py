@@ -99,7 +99,8 @@ def _plain(value: object) -> Any:
     if isinstance(value, Mapping) and str(value.get("class_name")).endswith("Policy"):
         return " ".join(map(str, value["config"].values()))  # a dtype policy has only a name
     if isinstance(value, Mapping) and "lambda" in (str(value.get("class_name")).strip("_"), value.get("function_type")):
-        return "a lambda"  # its code holds the script's path, which may differ by host
+        # Its code holds the script's path, which may differ by host. On Keras 2 this is the whole config of a layer.
+        return {"function": "a lambda"} if "function_type" in value else "a lambda"
     if isinstance(value, Mapping):
         return {str(key): _plain(inner) for key, inner in value.items() if key not in _NUMBERED}
     if isinstance(value, list | tuple):
