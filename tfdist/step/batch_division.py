@@ -24,7 +24,7 @@ def shard_batch(batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: Inp
         return (batch[0].distributed(), *batch[1:])
     call = current_call()
     is_client = group.is_isolated and sync.has_client_data
-    if not (passes_whole_batch(call) or (batch and (is_client or inputs.reads_global_batches(call)))):
+    if not (batch and (passes_whole_batch(call) or is_client or inputs.reads_global_batches(call))):
         return batch
     batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
