@@ -218,6 +218,7 @@ class LocalStepPolicy(SyncPolicy):
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         """With another number of ranks, a new round starts."""
+        self._residuals = self._runner.compression_state.of_model(model).within("sync")  # the round may end before any step
         counts, rank = saved["round"], self._group.rank
         is_same_size = len(counts) == self._group.size
         self._counts.assign(counts[rank] if is_same_size else [0, 0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import concurrent.futures
 import time
 import zlib
 from collections.abc import Mapping
@@ -34,6 +35,11 @@ class StaleGradients(LocalStepPolicy):
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
         self._in_flight, self._mean_squares = {}, {}
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        if completed and self._background is not None:  # its thread must not write residuals after `fit`, or run at exit
+            concurrent.futures.wait([each.total for sent in self._in_flight.values() for each in sent])
+        super().on_fit_end(model, completed=completed)
 
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         packed = pack_weighted(gradients, samples)
