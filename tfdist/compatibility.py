@@ -18,14 +18,13 @@ class Feature(enum.Enum):
     ACCUMULATION = "gradient accumulation"
     ASYNC_PIPELINE = "an asynchronous pipeline schedule"
     BACKGROUND_SYNC = "`fragments` or `BoundedStaleness`"
-    COMPRESSION = "`compression`"
     CUSTOM_STEP = "a custom `train_step` or `compute_loss`"
     DGC = "`DGC`"
     EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
     EMA = "`use_ema`"
-    EPOCH_PIPELINE = "a pipeline over ranks or with an asynchronous schedule"
     FEDERATED = "`FederatedAveraging`"
+    FP16 = '`compression="fp16"`'
     GLOBAL_CLIPPING = "clipping by the global norm"
     GLOBAL_SHARDING = "`shard_optimizer=True`"
     HOROVOD = "the Horovod backend"
@@ -42,12 +41,10 @@ class Feature(enum.Enum):
     PIPELINE_OVER_RANKS = "a pipeline over ranks"
     POWER_SGD = "`PowerSGD`"
     RANK_SYNC = '`sync` without `scope="hosts"`'
-    ROLLBACK = "`RollbackOnDivergence`"
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
     STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `scope` and `fragments`"
-    STEPS_PER_EXECUTION = "`steps_per_execution` above 1"
     SYNC = "`sync`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
@@ -97,6 +94,7 @@ CONFLICTS = (
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS LOSS_SCALING ACCUMULATION", "ranks would wait in every batch to agree on skipping it"),
+    _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients travel unscaled, and small ones would underflow; use `bf16`"),
     _conflict("FEDERATED EMA", "the optimizer, which holds the average, is reset for each client"),
     _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),

@@ -42,9 +42,4 @@ def pipeline_features(model: keras.Model) -> Features:
 
 def model_features(model: keras.Model) -> Features:
     """Those of a model and its strategy, without the optimizer's."""
-    steps = 1 if getattr(model, "steps_per_execution", None) is None else int(model.steps_per_execution)
-    return {
-        Feature.KERAS_2: not KERAS_3,
-        Feature.STEPS_PER_EXECUTION: steps != 1 and steps,
-        **runner_of(model.distribute_strategy).features,
-    }
+    return {Feature.KERAS_2: not KERAS_3, **runner_of(model.distribute_strategy).features}

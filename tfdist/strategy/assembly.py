@@ -79,7 +79,6 @@ class Options:
         """What they are in the table of `tfdist.compatibility`."""
         return {
             **(self.sync.features if self.sync else {}),
-            Feature.COMPRESSION: self.compression != "none" and self.compression,
             Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
             Feature.SHARDING: self.shard_optimizer or None,
             Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
@@ -112,7 +111,7 @@ def assemble(options: Options) -> Assembly:
     control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic, votes_horovod=vote)
     prepare_devices(backend, options.devices)
     features = options.features(backend)
-    check_compatible({**features, Feature.BACKGROUND_SYNC: None})  # that depends on the topology: see below
+    check_compatible({**features, Feature.BACKGROUND_SYNC: None})  # one process ignores `sync`: see below
     if backend.is_elastic:
         control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
     if control.rank == 0 and name_stack(versions()) == "newer":
@@ -133,7 +132,7 @@ def assemble(options: Options) -> Assembly:
         notice(_log, "There is only one process: sync=%s does nothing.", type(sync).__name__)
         sync = None
     if sync is not None:
-        check_compatible({**features, Feature.COMPRESSION: executor.compresses and options.compression})
+        check_compatible(features)
     world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
     step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)

@@ -117,6 +117,7 @@ class Preflight:
         if trains:
             features |= optimizer_features(getattr(model, "optimizer", None))
             features[Feature.POWER_SGD] = isinstance(self._settings["compression"], dict) and self._settings["compression"]
+            features[Feature.FP16] = self._settings["compression"] == "fp16"
         if not is_running():  # a model's own `fit` is a custom training loop, whose steps are never local or repeated
             features |= {Feature.ELASTIC: None, Feature.STALE_GRADIENTS: None}
         if not (trains and is_running()):
