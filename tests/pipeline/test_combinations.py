@@ -1,7 +1,9 @@
 """Pipelines with accumulation, clipping, weight averages, sharding, compression, DGC, checkpoints and rollback."""
 
 import os
+import signal
 import socket
+import warnings
 from unittest import mock
 
 import keras
@@ -168,3 +170,30 @@ def test_compression_keeps_a_residual_for_each_stage():
         assert_close(resumed(staged(strategy, sgd, "spectrain")), found, 1e-7)
     exact = drained(2, "spectrain", [(0, 3), (3, 7)] * 2)
     assert 1e-5 < max(np.abs(one - other).max() for one, other in zip(found, exact, strict=True)) < 0.01
+
+
+class Once(keras.callbacks.Callback):
+    """Acts after a batch, the first time."""
+
+    def __init__(self, batch, action):
+        super().__init__()
+        self.actions = {batch: action}
+
+    def on_train_batch_end(self, batch, logs=None):
+        self.actions.pop(batch, lambda logs: None)(logs)
+
+
+@on_ranks(Layout(1, 2))
+def test_preemption_and_replay_with_a_batch_read_ahead():
+    warnings.filterwarnings("ignore", "Your input ran out of data|These callbacks have attributes")
+    model = staged(tfdist.HierarchicalStrategy(pipelined=True), sgd, "spectrain")
+    unknown_length = tf.data.Dataset.from_tensor_slices(DATA).batch(4).filter(lambda x, y: True)
+    start, arguments = model.model.get_weights(), {"data": [unknown_length], "batch_size": None, "epochs": 1}
+    with pytest.raises(SystemExit):
+        trained(model, CheckpointAndResume("run"), Once(2, lambda logs: signal.raise_signal(signal.SIGUSR1)), **arguments)
+    assert_close(trained(model, CheckpointAndResume("run"), **arguments), drained(2, "spectrain", [(0, 3), (3, 7)], DATA))
+    reset(model, start)
+    rollback = RollbackOnDivergence(every_steps=4, skip_batches=False)
+    found = trained(model, Once(5, lambda logs: logs.update(loss=np.nan)), rollback, **arguments)
+    assert rollback.rollbacks == 1
+    assert_close(found, drained(2, "spectrain", [(0, 4), (4, 7)], DATA))
