@@ -98,6 +98,17 @@ def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
         np.testing.assert_array_equal(mine.numpy(), other.numpy())
 
 
+def test_a_dense_stage_sends_what_a_sparse_one_has_left():
+    w, (gradient,) = tf.Variable(tf.zeros((3, 3))), gradients_of(4, 1, (3, 3))
+    optimizer = make(momentum=0.5, rampup=(0.0,), flush_momentum=True, trust_coefficient=0.1, weight_decay=0.0)
+    optimizer.iterations.assign(optimizer.rampup_steps)
+    apply(optimizer, [gradient], [w])  # the trust ratio of zero weights is 1
+    optimizer.iterations.assign(0)
+    for _ in range(8):
+        apply(optimizer, [0 * gradient], [w])
+    np.testing.assert_allclose(w.numpy(), -2 * gradient, rtol=1e-6)
+
+
 def test_embeddings_have_no_trust_ratio_as_in_lars():
     gradient = tf.IndexedSlices(tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2]))
     ours, theirs = tf.Variable(tf.ones((10, 2))), tf.Variable(tf.ones((10, 2)))

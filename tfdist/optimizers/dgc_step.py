@@ -14,6 +14,8 @@ from tfdist.optimizers.sketch import count_sketch
 from tfdist.step.runner import runner_of
 from tfdist.xla.scopes import Outside, outside_xla
 
+_DRAINED = 0.01  # the largest fraction of a leftover residual that is sent beside a dense gradient
+
 
 class Layer(NamedTuple):
     """A variable, this rank's gradient of it, and what LARS does with them."""
@@ -140,6 +142,10 @@ class LarsStep(MomentumStep):
 
         def send_dense() -> None:
             self._apply_reduced(sparse, self._runner.exchange_dense([layer.gradient for layer in sparse]))
+            if self._dgc.sparsity:  # residuals are 0, unless this stage was sparse before more ranks joined
+                with tf.device("CPU:0"):
+                    density = tf.constant(min(1 - self._dgc.sparsity, _DRAINED))
+                self._send_sparse(sparse, density, 1.0, 1.0)
 
         def send_sparse(density: tf.Tensor) -> None:
             for layer, sketch in zip(sparse, sketches, strict=True):
