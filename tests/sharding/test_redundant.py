@@ -4,6 +4,7 @@ import os
 import pathlib
 import signal
 import time
+from unittest import mock
 
 import keras
 import numpy as np
@@ -21,6 +22,9 @@ from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import first_copy
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
 from tfdist.cluster.launch import JOINING
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.elastic.precompile import precompile
 from tfdist.errors import StateLostError
 from tfdist.optimizers import DGC, GradientAccumulation, KFAC
 
@@ -180,3 +184,42 @@ def test_gradients_that_dgc_accumulates_locally_are_never_applied_twice():
     pause = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: time.sleep(0.5 * (batch == 4)))  # all commit it
     model.fit(np.ones((48, 1)), np.full((48, 1), 99.0), batch_size=6, verbose=0, callbacks=[pause, death])
     np.testing.assert_allclose(model.get_weights()[0], 4 - 1 / 6, atol=1e-5)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
+def test_a_callback_saves_around_a_rollback_and_trains_another_model():
+    def train(strategy, *callbacks):
+        def interrupt(batch, logs):
+            if batch == 1 and callbacks:
+                before = strategy.extended.runner.state.snapshot()
+                model.save_weights("first.weights.h5")
+                strategy.extended.runner.state.restore(before)
+                model.save_weights("second.weights.h5")
+                other.fit(*some_rows(6), verbose=0)
+
+        keras.utils.set_random_seed(1)
+        with strategy.scope():
+            model, other = (keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)]) for _ in range(2))
+            for each in (model, other):
+                each.compile(keras.optimizers.SGD(0.05, 0.9), "mse")
+        interruption = keras.callbacks.LambdaCallback(on_train_batch_begin=interrupt)
+        model.fit(*some_rows(36), batch_size=6, shuffle=False, verbose=0, callbacks=[interruption, *callbacks])
+        return model.get_weights()
+
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    found = train(strategy, killed_after(3 if strategy.rank == 0 else 99))
+    for mine, theirs in zip(found, once("interrupted", lambda: train(tf.distribute.get_strategy())), strict=True):
+        np.testing.assert_allclose(mine, theirs, atol=1e-5)
+
+
+def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
+    world, model = World(0, Topology(("a", "a"), (1, 1))), mock.Mock(tfdist_jit_is_auto=False)
+    group = mock.Mock(global_world=world, has_constants=False, elastic_reducer=None, barrier=lambda purpose, value: value)
+    runner = mock.Mock(group=group, noise_scale_meter=None, **{"recovery.is_joining": False, "sync.has_local_steps": False})
+    step = mock.Mock(side_effect=tf.errors.ResourceExhaustedError(None, None, "OOM"))
+    with pytest.raises(tf.errors.ResourceExhaustedError, match="TFDIST_PRECOMPILE=0"):
+        precompile(step, model, runner, 1)
+    group.reconfigure.assert_called_with(world)
+    monkeypatch.setenv("TFDIST_PRECOMPILE", "0")
+    precompile(step, model, runner, 1)
+    assert step.call_count == 1

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+
+import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.step.runner import StepRunner
+
+_SWITCH = "TFDIST_PRECOMPILE"
 
 
 def precompile(step: Callable[[], object], model: keras.Model, runner: StepRunner, min_ranks: int) -> None:
@@ -22,13 +27,17 @@ def precompile(step: Callable[[], object], model: keras.Model, runner: StepRunne
         return
     is_retraced = group.has_constants or group.elastic_reducer is not None  # after a loss anyway
     has_other_state = runner.sync.has_local_steps or runner.noise_scale_meter is not None  # which a snapshot does not hold
-    if int(group.barrier(lambda: "compile the step for fewer ranks", int(is_retraced or has_other_state))):
+    is_off = os.environ.get(_SWITCH) == "0"
+    if int(group.barrier(lambda: "compile the step for fewer ranks", int(is_off or is_retraced or has_other_state))):
         return
     smaller, before = Topology(world.topology.hosts[:-1], world.topology.devices[:-1]), runner.state.snapshot()
     for rank in sorted({0, smaller.size - 1}):  # the largest shards, and the smallest
         group.reconfigure(World(rank, smaller, is_elastic=True))
         try:
             step()
+        except tf.errors.ResourceExhaustedError as error:  # other ranks are within the step, so this one cannot just skip it
+            advice = f"The job would lack memory with one rank less: lower the batch size, or set {_SWITCH}=0 to train anyway."
+            raise type(error)(error.node_def, error.op, f"{advice} {error.message}") from error
         finally:
             group.reconfigure(world)
             runner.state.restore(before)

@@ -64,6 +64,8 @@ class RedundantSharding(Updater):
         self._shards: list[_Shard] = []
         self._balanced_for: tuple[World | None, int] = None, 0
         self._gathered: keras.optimizers.Optimizer | None = None
+        self._released: keras.optimizers.Optimizer | None = None
+        self._gathered_at = self._group.global_world, 0, 0
         runner.state.register("shards", self)
 
     @property
@@ -99,6 +101,8 @@ class RedundantSharding(Updater):
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
         if not is_running():  # a custom training loop keeps all state on every rank
             return
+        if optimizer is not self._released:  # ranks may have changed while another model was trained
+            self._released, self._balanced_for = optimizer, (None, 0)
         self._shards, hosts = _shards_of(optimizer), dict(enumerate(self._group.global_world.topology.hosts))
         new = [shard for shard in self._shards if placement_of(shard[0]) is REPLICATED]
         for shard, holders in zip(new, assign_holders(_sizes(new), [hosts] * len(new), hosts), strict=True):
@@ -107,6 +111,8 @@ class RedundantSharding(Updater):
                 set_placement([slot], _Redundant(slot))
 
     def before_step(self) -> None:
+        if (call := current_call()) is not None and call.method == "fit" and call.model.optimizer is not self._released:
+            self.release(call.model.optimizer)  # a callback has trained another model
         if self._gathered is not None:  # an operation of its own, or the step's snapshot would hold the whole state
             self.rebalance(is_leaving=False)
 
@@ -131,8 +137,13 @@ class RedundantSharding(Updater):
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
         # It stays whole until the next step, so that a rank can repeat alone the save of one that is lost meanwhile.
-        if self._gathered is not optimizer and self._gather(optimizer):
+        runner, (world, num_committed, num_restores) = self._runner, self._gathered_at
+        is_repeated = world is not self._group.global_world and num_committed == runner.recovery.num_committed
+        is_whole = self._gathered is optimizer and (is_repeated or num_restores == runner.state.num_restores)
+        if not is_whole and self._gather(optimizer):
             self._gathered = optimizer
+        if self._gathered is optimizer and not (is_whole and is_repeated):
+            self._gathered_at = self._group.global_world, runner.recovery.num_committed, runner.state.num_restores
         yield
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
@@ -141,7 +152,7 @@ class RedundantSharding(Updater):
                 set_placement(shard, REPLICATED)
                 _role(shard).assign(_UNSHARDED)
             if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
-                self._shards, self._gathered = [], None
+                self._shards, self._gathered, self._released = [], None, None
 
     def state_dict(self, model: keras.Model) -> Mapping[str, np.ndarray]:
         """Adds nothing to a checkpoint, but refuses one that would lack a shard."""
