@@ -161,7 +161,8 @@ class StepRunner:
         if step is not None and pairs:
             step.first_reduced = pairs[0][1]
         for index, (gradient, variable) in sharded.items() if self.noise_scale_meter is None else ():
-            total = self.weights.reduce_scatter(gradient, step and self._reducer_state(step).within(f"sharded {index}"))
+            state = None if step is None else self._reducer_state(step).within(f"sharded {index}")
+            total = self.weights.reduce_scatter(gradient, state)
             if total is not None and step is not None:
                 totals[index] = total
                 step.reduced.add(id(variable))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar
@@ -182,7 +183,8 @@ class OuterOptimizer:
         return [tf.identity(variable) for variable in self._variables]
 
     def state(self) -> list[tf.Variable]:
-        without_strategy(lambda: [build(each, self._variables) for each in nested(self._optimizer)])
+        for each in nested(self._optimizer):
+            without_strategy(functools.partial(build, each, self._variables))
         return optimizer_state(self._optimizer)
 
 
