@@ -19,6 +19,7 @@ from tests.comm.reducers.test_reducers import place_ranks
 from tests.rank import this_rank
 from tests.training import dense
 from tfdist import callbacks, optimizers, sync
+from tfdist.compatibility import CONFLICTS
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
 
@@ -45,6 +46,7 @@ class FeatureSet(NamedTuple):
     algorithm: str = "auto"
     sync: str = ""
     pipeline: str = ""
+    async_microbatches: int = 1
     optimizer: str = "Adam"
     accumulation: str = ""
     clips: bool = False
@@ -60,7 +62,7 @@ class FeatureSet(NamedTuple):
 
     @property
     def is_asynchronous(self):
-        return self.pipeline.startswith("spectrain")
+        return self.pipeline.startswith(("spectrain", "stash"))
 
     @property
     def loses_a_rank(self):
@@ -75,8 +77,46 @@ class FeatureSet(NamedTuple):
         if self.sync or self.is_asynchronous:  # a checkpoint ends a round, and flushes a pipeline
             plain = plain._replace(checkpoints=self.checkpoints and "saved")
         if self.is_asynchronous:
-            return plain._replace(pipeline="spectrain", rollback=self.rollback)
+            schedule = self.pipeline.split()[0]
+            return plain._replace(pipeline=schedule, async_microbatches=self.async_microbatches, rollback=self.rollback)
         return plain._replace(ranks=self.ranks, launcher="mpi", sync=self.sync) if self.sync else plain
+
+    @property
+    def conflicts(self):
+        """The rows of the compatibility table that apply."""
+        uses = {
+            "ACCUMULATION": self.accumulation,
+            "ASYNC_PIPELINE": self.is_asynchronous,
+            "BACKGROUND_SYNC": self.sync in ("fragments", "stale"),
+            "CUSTOM_STEP": self.custom_step,
+            "EAGER": self.eager,
+            "ELASTIC": self.elastic,
+            "EMA": self.ema,
+            "FEDERATED": self.sync == "proximal",
+            "FP16": self.compression == "fp16",
+            "GLOBAL_CLIPPING": self.clips,
+            "GLOBAL_SHARDING": self.sharding == "optimizer",
+            "HOROVOD": self.launcher == "horovod",
+            "LOCAL_WEIGHTS": self.sync not in ("", "stale"),
+            "LOSS_SCALING": self.precision,
+            "MID_EPOCH_CHECKPOINTS": self.checkpoints,
+            "NATIVE_ALL_REDUCE": self.algorithm == "engine",
+            "ORDERED_BACKEND": self.launcher != "horovod",
+            "PER_STEP_CALLBACK": self.rollback,
+            "PIPELINE": self.pipeline,
+            "PIPELINE_OVER_RANKS": "ranks" in self.pipeline,
+            "POWER_SGD": self.compression == "powersgd",
+            "RANK_SYNC": self.sync not in ("", "hosts"),
+            "SEVERAL_DEVICES": self.devices > 1,
+            "SHARDING": "optimizer" in self.sharding,
+            "STALE_GRADIENTS": self.sync == "stale",
+            "STATEFUL_SYNC": self.sync not in ("", "local SGD", "DiLoCo"),
+            "SYNC": self.sync,
+            "WEIGHT_PREDICTION": "spectrain" in self.pipeline,
+            "WEIGHT_SHARDING": "weights" in self.sharding,
+            self.optimizer: True,
+        }
+        return [row for row in CONFLICTS if all(uses.get(feature.name) for feature in row.features)]
 
     @property
     def tolerance(self):
@@ -94,7 +134,7 @@ CHOICES = {
     "compression": ["fp16", "bf16", "int8", "powersgd"],
     "algorithm": ["engine", "binary_blocks"],
     "sync": list(SYNCS),
-    "pipeline": ["gpipe", "spectrain", "1f1b over ranks", "spectrain over ranks"],
+    "pipeline": ["gpipe", "spectrain", "1f1b over ranks", "spectrain over ranks", "stash", "stash over ranks"],
     "optimizer": ["DGC", "DGC", "LARS", "KFAC"],
     "accumulation": ["wrapper", "argument"],
     "clips": [True],
@@ -121,6 +161,8 @@ def draw(rng):
     return drawn._replace(
         ranks=ranks,
         launcher="tensorflow" if drawn.elastic else launcher,
+        # Several pipelines would each split their own shard, unlike the oracle.
+        async_microbatches=3 if drawn.is_asynchronous and "ranks" in drawn.pipeline and ranks == 2 else 1,
         devices=1 if drawn.pipeline else drawn.devices,
         xla=drawn.xla and not drawn.eager,
     )
@@ -194,7 +236,9 @@ def model_of(features):
     model = (Custom if features.custom_step else keras.Sequential)([keras.Input((INPUTS,)), *layers])
     initial = model.get_weights()
     if features.pipeline:
-        model = PipelineModel(model, None, features.pipeline.split()[0], 1 if features.is_asynchronous else 2, [1, 2])
+        schedule = features.pipeline.split()[0]
+        given = {"async_microbatches": features.async_microbatches} if features.is_asynchronous else {}
+        model = PipelineModel(model, None, schedule, 2 if schedule == "1f1b" else 1, [1, 2], **given)
     how = {"jit_compile": features.xla, "run_eagerly": features.eager, "steps_per_execution": features.steps_per_execution}
     model.compile(optimizer_of(features), "mse", **how)
     return model, initial
@@ -215,5 +259,6 @@ def train(features, folder):
             model, initial = model_of(features)
         with pytest.raises(Interrupted) if is_interrupted else contextlib.nullcontext():
             model.fit(x.astype("float32"), np.sin(codes).astype("float32"), BATCH, EPOCHS, 0, given, shuffle=False)
+    assert features.checkpoints != "resumed" or model.history.epoch == [1]
     trained = model.model if features.pipeline else model
     return [after - before for after, before in zip(trained.get_weights(), initial, strict=True)]

@@ -9,15 +9,16 @@ import os
 import pathlib
 import pickle
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 
 import keras
 import numpy as np
 import pytest
 
 from tests.harness import Layout, RanksFailed, run_on_ranks
+from tests.preloaded import preloaded
 from tests.rank import this_rank
 from tests.step.feature_sets import draw, train
-from tfdist.compatibility import CONFLICTS
 from tfdist.errors import IncompatibleFeaturesError
 
 COUNT, SEED = int(os.environ.get("TFDIST_TEST_SETS", "2")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
@@ -52,17 +53,20 @@ def launch(sets, layout, folder):
             yield features, failure
             yield from launch(sets[index + 1 :], layout, folder) if sets[index + 1 :] else ()
             return
-        was_spared = layout.lost and isinstance(results[0], str)  # a refusal comes before the rank is killed
-        yield features, failure if failure and features == sets[-1] and not was_spared else results
+        yield features, failure if failure and features == sets[-1] else results
 
 
 def run(sets, folder):
-    """Sets of one layout share a job, unless they are elastic."""
+    """Yields each set with its results. Sets of one layout share a job, unless they are elastic."""
     jobs = collections.defaultdict(list)
     for each in dict.fromkeys(sets):
-        layout = Layout(each.ranks, 2, each.launcher, lost=(1,) if each.loses_a_rank else ())
+        layout = Layout(each.ranks, 2, each.launcher, lost=(1,) if each.loses_a_rank and not each.conflicts else ())
         jobs[layout, each.elastic and each].append(each)
-    return {features: result for (layout, _), some in jobs.items() for features, result in launch(some, layout, folder)}
+    preloaded()  # it would end with the thread that started it
+    parts = [(some[start : start + 16], layout) for (layout, _), some in jobs.items() for start in range(0, len(some), 16)]
+    with ThreadPoolExecutor(2) as pool:
+        for results in pool.map(lambda part: list(launch(*part, folder)), parts):
+            yield from results
 
 
 def has_trained(results):
@@ -74,8 +78,10 @@ def verdict(features, results, expected):
     if isinstance(results, RanksFailed):
         return f"failed: {results}"
     if not has_trained(results):
-        is_listed = any(all(conflict.reason in str(result) for result in results) for conflict in CONFLICTS)
+        is_listed = any(all(conflict.reason in str(result) for result in results) for conflict in features.conflicts)
         return "refused" if is_listed else f"failed: not refused on all ranks with a reason from the table: {results}"
+    if features.conflicts:
+        return f"failed: not refused, although {features.conflicts[0].reason}"
     if not has_trained(expected):
         return f"failed: its oracle: {expected}"
     pairs = [pair for result in results for pair in zip(result, expected[0], strict=True)]
@@ -89,17 +95,16 @@ def drawn():
     rng, sets = np.random.default_rng(SEED), {}
     while len(sets) <= max(ONLY):
         sets[draw(rng)] = None
-    return {index: features for index, features in enumerate(sets) if index in ONLY}
+    return {features: index for index, features in enumerate(sets) if index in ONLY}
 
 
 @pytest.mark.skipif(keras.__version__ < "3", reason="the program is written for Keras 3")
 @pytest.mark.timeout(0)  # each set has its limit
 def test_random_sets_of_features(tmp_path):
-    sets = drawn()
-    found = run(sets.values(), tmp_path)
-    oracles = run([each.oracle for each, results in found.items() if has_trained(results)], tmp_path)
-    verdicts = {index: verdict(each, found[each], oracles.get(each.oracle)) for index, each in sets.items()}
-    for index, text in verdicts.items():
-        print(f"set {index}: {sets[index]}: {text}", found[sets[index]][0] if text == "refused" else "")
+    sets, verdicts = drawn(), {}
+    oracles = dict(run([each.oracle for each in sets if not each.conflicts], tmp_path))
+    for features, results in run(sets, tmp_path):
+        text = verdicts[sets[features]] = verdict(features, results, oracles.get(features.oracle))
+        print(f"set {sets[features]}: {features}: {text}", flush=True)
     print(collections.Counter(text.partition(":")[0] for text in verdicts.values()))
     assert [index for index, text in verdicts.items() if text not in ("equal", "refused")] == []
