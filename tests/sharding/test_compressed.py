@@ -9,6 +9,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.audit.programs import Program, PROGRAMS, run_and_audit
 from tests.comm.reducers.test_subgroup import bytes_between_hosts
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
@@ -22,6 +23,7 @@ from tfdist.state.placement import placement_of
 
 STEPS, SAMPLES, ROWS, WIDTH = 16, 7, 67, 129
 MODEL_BYTES = 4 * (ROWS + 1) * WIDTH * 4
+PASSES = 1 if KERAS_3 else 2  # Keras 2's optimizers all-reduce their gradients, also when they are sharded
 _random = np.random.default_rng(0)
 X = _random.normal(size=(SAMPLES, ROWS)).astype("float32")
 Y = (_random.normal(size=(SAMPLES, 2)) @ _random.normal(size=(2, 4 * WIDTH))).astype("float32")  # of PowerSGD's rank
@@ -94,7 +96,7 @@ def check_resume(hosts, compression, options):
 
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_gradients_are_compressed_and_weights_are_not():
-    check("ab", "int8", {"shard_optimizer": True}, sent=1 / 4 + 1)
+    check("ab", "int8", {"shard_optimizer": True}, sent=PASSES / 4 + 1)
     check("ab", "int8", {"shard_weights": True}, sent=1 / 4 + 1, scales=True)
     with refused(IncompatibleFeaturesError, weight_sharding=True, power_sgd=...):
         on_hosts("ab", "powersgd", shard_weights=True)
@@ -102,7 +104,7 @@ def test_gradients_are_compressed_and_weights_are_not():
 
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_hosts_with_several_ranks():
-    check("aabb", "fp16", {"shard_optimizer": True}, sent=1 / 2 + 3 / 2)  # the ring of the weights crosses twice
+    check("aabb", "fp16", {"shard_optimizer": True}, sent=PASSES / 2 + 3 / 2)  # the ring of the weights crosses twice
     check("abab", "int8", {"shard_optimizer": "hosts"}, sent=2 / 4)
     check("aabb", "powersgd", {"shard_optimizer": "hosts", "algorithm": "ring"}, sent=3 * 0.064)  # factors and biases
 
@@ -136,3 +138,12 @@ def test_xla():
 def test_residuals_are_resumed():
     for name in ("shard_optimizer", "shard_weights"):
         check_resume("ab", "int8", {name: True})
+
+
+@pytest.mark.skipif(keras.__version__ < "3", reason="the stored kernels are those of the current stack")
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_gradients_stay_on_the_device():
+    for name in ("shard_optimizer", "shard_weights"):
+        options = {name: True, "compression": "int8", "fusion_bytes": 2**16}
+        PROGRAMS[name] = Program(options.copy, tolerance=1e-2, is_lossy=True)
+        assert not (faults := run_and_audit(name).faults), (name, faults)
