@@ -1,11 +1,9 @@
 """Code in README and docs runs."""
 
-import json
 import pathlib
 import re
 import runpy
 import shlex
-import statistics
 
 import keras
 import pytest
@@ -20,6 +18,7 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
 # What a page says that its first script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
+FIGURES = runpy.run_path(str(ROOT / "tools" / "figures.py"))
 BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
 
 
@@ -99,27 +98,13 @@ def test_each_benchmark_has_its_place_and_its_results():
     assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
 
 
-def stored(benchmark):
-    return json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())
-
-
-def test_the_headline_table_has_the_stored_results(capsys):
-    runpy.run_path(str(ROOT / "benchmarks" / "fit_sides" / "table.py"), run_name="__main__")
-    table = capsys.readouterr().out
-    assert "Throughput over" in table
-    assert table in (ROOT / "docs" / "benchmarks.md").read_text()
-
-
-def test_the_component_tables_have_the_stored_results():
-    small, layouts = stored("small_steps")["medians_ms"], stored("allreduce")["medians_s"]
-    times_ms = [[small[side], *(1000 * layout[side] for layout in layouts.values())] for side in layouts["one host"]]
-    rows = [[f"{ms:.0f}" if ms >= 100 else f"{ms:#.3g}" for ms in row] for row in times_ms]
-    times_s = {name.lower(): statistics.median(side["times_s"]) for name, side in stored("compression")["sides"].items()}
-    rows.append([f"{times_s[name]:.2f}" for name in ("none", "fp16", "int8", "dgc", "powersgd")])
-    rates = stored("pipeline")["medians"]
-    rows.append([f"{rates[name]:,.0f}" for name in ("one device", "spectrain", "stale", "stash", "gpipe", "1f1b")])
-    page = (ROOT / "docs" / "benchmarks.md").read_text()
-    assert not [row for row in rows if f"| {' | '.join(row)} |" not in page]
+@pytest.mark.parametrize("page", FIGURES["TABLES"])
+def test_tables_have_the_stored_results(page):
+    text, refreshed = (ROOT / page).read_text(), FIGURES["refreshed"]
+    assert text == refreshed(page, text), "run `python tools/figures.py`"
+    assert text == refreshed(page, re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", text))
+    with pytest.raises(ValueError, match="must mark"):
+        refreshed(page, text.replace("<!-- figures:", "<!-- ", 1))
 
 
 def test_each_paper_is_named_where_its_rule_is():

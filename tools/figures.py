@@ -1,0 +1,168 @@
+"""Rewrites the manual's tables from benchmarks/results: `python tools/figures.py`.
+
+A table stands directly below `<!-- figures:NAME -->`. The function of that name gets NAME.json and yields the rows, header first.
+"""
+
+import json
+import pathlib
+import re
+from collections.abc import Iterator
+from statistics import median
+
+ROOT = pathlib.Path(__file__).resolve().parents[1]
+Rows = Iterator[list[str]]
+MODELS = {"mlp": "MLP", "transformer": "Transformer", "convnet": "Convnet"}
+ONE, FAST, SLOW = "one host", "two hosts, 10 Gbit/s", "two hosts, 1 Gbit/s"
+FIT_ROWS = {
+    "Throughput over Keras on JAX": (ONE, "jax", "tfdist-mpi"),
+    "Throughput over PyTorch DDP, one host": (ONE, "ddp", "tfdist-mpi"),
+    "Throughput over PyTorch DDP, 10 Gbit/s": (FAST, "ddp", "tfdist-mpi"),
+    "Throughput over PyTorch DDP, 1 Gbit/s": (SLOW, "ddp", "tfdist-mpi"),
+    "Throughput over Horovod, one host": (ONE, "horovod", "tfdist-mpi"),
+    "Throughput over Horovod, 10 Gbit/s": (FAST, "horovod", "tfdist-mpi"),
+    "Throughput over Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
+    "Throughput over Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
+    "Step time over the hand-written loop": (ONE, "tfdist-mpi", "by-hand"),
+    "Step time over the hand-written loop, both without XLA": (ONE, "tfdist-mpi-graph", "by-hand-graph"),
+    "Step time of a custom `train_step` over Keras's own": (ONE, "tfdist-mpi-custom", "tfdist-mpi"),
+    "Step time with XLA over without, 1 Gbit/s": (SLOW, "tfdist-mpi", "tfdist-mpi-graph"),
+}
+"""The layout of each row, and the sides whose times are its numerator and denominator."""
+
+
+def stored(benchmark: str) -> dict:
+    return json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())
+
+
+def with_range(values: list[float]) -> str:
+    return f"{median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
+def milliseconds(ms: float, below_100: str) -> str:
+    return format(ms, ".0f" if ms >= 100 else below_100)
+
+
+def fit(results: dict) -> Rows:
+    yield ["", *MODELS.values()]
+    found = {layout: [models[name] for name in MODELS] for layout, models in results["found"].items()}
+    for title, (layout, above, below) in FIT_ROWS.items():
+        rounds = [zip(sides[above]["epochs_s"], sides[below]["epochs_s"], strict=True) for sides in found[layout]]
+        yield [title, *(with_range([one / other for one, other in pairs]) for pairs in rounds)]
+    for title, suffix in (("with XLA", ""), ("without XLA", "-graph")):
+        ratios = [sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"] for sides in found[ONE]]
+        yield [f"Time to the first step over one process, {title} (one run)", *(f"{ratio:.2f}" for ratio in ratios)]
+
+
+def step_profile(results: dict) -> Rows:
+    yield ["Milliseconds per step on rank 0", *MODELS.values()]
+    for title, read in {
+        "Whole step, under the profiler": lambda ms: ms["profiled_step_ms"],
+        "XLA's kernels": lambda ms: ms["tf_numa_Eigen"]["all"],
+        "All-reduce": lambda ms: ms["tf_Compute"]["tfdist.reduce.:PyFunc"],
+        "Barrier": lambda ms: ms["tf_Compute"]["tfdist_barrier:PyFunc"],
+        "Input threads": lambda ms: sum(ms[thread]["all"] for thread in ms if thread.startswith("tf_data")),
+    }.items():
+        yield [title, *(milliseconds(read(results["found"][name]), ".1f") for name in MODELS)]
+
+
+def allreduce(results: dict) -> Rows:
+    yield ["Milliseconds", "Small step", "All-reduce, one host", "Two hosts, 1 Gbit/s"]
+    titles = {
+        "tfdist-mpi": "tfdist, MPI",
+        "tfdist-tensorflow": "tfdist, TCP",
+        "tfdist-horovod": "tfdist, Horovod",
+        "horovod": "Horovod",
+        "multiworker": "MultiWorkerMirroredStrategy",
+        "ddp": "PyTorch DDP, Gloo",
+    }
+    small, layouts = stored("small_steps")["medians_ms"], results["medians_s"]
+    for side in layouts[ONE]:
+        times_ms = [small[side], *(1000 * layout[side] for layout in layouts.values())]
+        yield [titles[side], *(milliseconds(ms, "#.3g") for ms in times_ms)]
+
+
+def compression(results: dict) -> Rows:
+    yield ["", "Uncompressed", "fp16", "int8", "DGC", "PowerSGD"]
+    by_name = {name.lower(): side for name, side in results["sides"].items()}
+    sides = [by_name[name] for name in ("none", "fp16", "int8", "dgc", "powersgd")]
+    yield ["Seconds", *(f"{median(side['times_s']):.2f}" for side in sides)]
+    yield ["MB per host", *(f"{median(side['sent_bytes']) / 1e6:.1f}" for side in sides)]
+
+
+def checkpoint(results: dict) -> Rows:
+    columns = {
+        "State": "{state_mb:.0f} MB",
+        "Pause (longest)": "{pause_s:.2f} s ({longest_pause_s:.2f})",
+        "With the next step's delay": "{with_next_step_s:.2f} s",
+        "All time lost": "{lost_s:.2f} s",
+        "Extra memory": "{save_memory:.2f}x",
+        "Resuming": "{resume_s:.2f} s",
+        "Its extra memory": "{resume_memory:.2f}x",
+    }
+    yield list(columns)
+    for case in results["cost"]:
+        yield [cell.format(**case) for cell in columns.values()]
+
+
+def memory(results: dict) -> Rows:
+    yield ["", "Ranks", "Building", "Training", "Saving in `fit`", "Saving after `fit`"]
+    for mode, ranks in (("replicated", 4), ("shard_optimizer", 4), *(("shard_weights", ranks) for ranks in (2, 4, 8))):
+        peaks = results["cases"][f"train, 24 x 2048, adam, {mode}, {ranks} ranks"]["peak_mb"]
+        mb = {phase: f"{max(values):,}" for phase, values in peaks.items()}
+        saving = [mb["saving in fit"], mb["after fit"]] if "saving in fit" in mb else ["", ""]
+        yield ["Replicated" if mode == "replicated" else f"`{mode}`", str(ranks), mb["building"], mb["training"], *saving]
+
+
+def sharded_steps(results: dict) -> Rows:
+    yield ["Model", "Baseline", "Sharding", "Ratio (range)"]
+    times = "\N{MULTIPLICATION SIGN}"
+    for case, title, baseline, cell in (
+        ("gpt2", f"distilgpt2, Adam, 2 {times} 64 tokens", "replicated", "{s:.2f} s"),
+        ("pytorch", "Its shapes in PyTorch, over Gloo", "DDP", "{s:.2f} s (DDP)"),
+        ("table", f"2M {times} 64 table, SGD, 1,024 {times} 16 indices", "replicated", "{ms:.0f} ms"),
+    ):
+        sides = results["cases"][case]
+        ms = sides.pop(baseline)["step_ms"]
+        labels = [title, cell.format(ms=ms, s=ms / 1000)]
+        for name, side in sides.items():
+            yield [*labels, name if case == "pytorch" else f"`{name}`", with_range([side["ratio"], *side["range"]])]
+            labels = ["", ""]
+
+
+def pipeline(results: dict) -> Rows:
+    titles = ["One device", "spectrain", "stale", "stash", "gpipe", "1f1b"]
+    yield ["", *titles]
+    yield ["Samples/s", *(f"{results['medians'][title.lower()]:,.0f}" for title in titles)]
+
+
+def device_backend(results: dict) -> Rows:
+    yield ["gradients", "with its default packing", "with packs of 1 MiB"]
+    sides = ("MultiWorkerMirroredStrategy", "the same with packs of 1 MiB")
+    for size in (key for key in results if key.endswith(" MB")):
+        yield [size, *(with_range(results[size]["speedups"][side]) for side in sides)]
+
+
+TABLES = {
+    "docs/benchmarks.md": (fit, step_profile, allreduce, compression, checkpoint, memory, sharded_steps, pipeline),
+    "docs/gpus.md": (device_backend,),
+}
+
+
+def refreshed(page: str, text: str) -> str:
+    """Returns the text of a page with its tables generated again."""
+    tables = {table.__name__: table for table in TABLES[page]}
+    block = re.compile(r"^(<!-- figures:(\w+) -->\n)(?:\|.*\n)*", re.MULTILINE)
+    if (marked := sorted(name for _, name in block.findall(text))) != sorted(tables):
+        raise ValueError(f"{page} marks the tables {marked}, but must mark each of {sorted(tables)} once.")
+
+    def render(match: re.Match) -> str:
+        rows = list(tables[match[2]](stored(match[2])))
+        header, *body = ("".join(f"| {cell} " if cell else "| " for cell in row) + "|\n" for row in rows)
+        return "".join([match[1], header, "|---" * len(rows[0]) + "|\n", *body])
+
+    return block.sub(render, text)
+
+
+if __name__ == "__main__":
+    for name in TABLES:
+        (ROOT / name).write_text(refreshed(name, (ROOT / name).read_text()))
