@@ -67,3 +67,12 @@ def test_only_prefetched_batches_are_decoded_twice():
         source.shards(element)
     assert sorted(each for each in decoded if each % 12 >= 8) == [each for each in range(480) if each % 12 >= 8]
     assert len(decoded) <= 160 + 5 * 6
+
+
+def test_local_steps_pad_without_a_collective():
+    group = create_group()
+    dataset = tf.data.Dataset.range(1, 5).map(lambda length: tf.ones([length])).padded_batch(4)
+    source = _MappedInput(GlobalInput(dataset, group.global_world, is_whole=True), group, maps_all=True)
+    (element,) = source.dataset
+    for shards in (source.shards(element), source.first_shards()):
+        assert [shard.numpy().tolist() for shard in shards] == [[[1, 0, 0, 0]], [[1, 1, 0, 0]]]

@@ -16,13 +16,13 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 from tensorflow.python.data.util import structure
 
-from tfdist._compat.calls import current_call, forbids_reading_ahead
+from tfdist._compat.calls import current_call, forbids_reading_ahead, is_trained_on
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of, is_ours, ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import pad_to_longest
+from tfdist.data.batches import pad_to_longest, take_shard
 from tfdist.data.datasets.chain import without_read_ahead
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_map import unmapped_batches
@@ -55,14 +55,18 @@ def for_elastic_steps(dataset: object, strategy: tf.distribute.Strategy, reread:
     if not isinstance(source, GlobalInput):
         return dataset
     source = source if source.is_whole else dataclasses.replace(source, is_whole=True)  # the user has distributed it
-    return _ElasticDataset(_MappedInput(source, group), strategy) if source.plan.is_sharded else RankDataset(source, strategy)
+    if not source.plan.is_sharded:
+        return RankDataset(source, strategy)
+    # Local steps cannot ask other ranks for their longest sample.
+    maps_all = bool(source.padding_of_shards) and strategy.extended.runner.sync.has_local_steps and is_trained_on(current_call())
+    return _ElasticDataset(_MappedInput(source, group, maps_all=maps_all), strategy)
 
 
 def as_iterated(data: object, world: World) -> object:
     """What an elastic job iterates in place of a user's data, and so reshuffles."""
     if not isinstance(data, tf.data.Dataset):
         return data
-    shards_maps = data.options().experimental_distribute.auto_shard_policy == tf.data.experimental.AutoShardPolicy.AUTO
+    shards_maps = data.options().experimental_distribute.auto_shard_policy != tf.data.experimental.AutoShardPolicy.DATA
     plan = GlobalInput(rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True).plan
     dataset = unmapped_batches(plan).dataset
     catch_up(dataset)
@@ -137,30 +141,38 @@ class _MappedInput(_ElasticInput):
 
     _given: GlobalInput
 
-    def __init__(self, given: GlobalInput, group: ProcessGroup) -> None:
+    def __init__(self, given: GlobalInput, group: ProcessGroup, *, maps_all: bool = False) -> None:
         super().__init__(given, group)
-        self._pipeline = cached_on_dataset(_Pipeline)(given.world.num_local, given.check, given.coverage, given.origin, given.plan)
+        self._maps_all, num_local = maps_all, 1 if maps_all else given.world.num_local
+        self._pipeline = cached_on_dataset(_Pipeline)(num_local, given.check, given.coverage, given.origin, given.plan)
         dataset = in_order(self._pipeline.dataset.with_options(given.whole.options()))
         self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if given.reads_ahead else dataset
 
     @property
     def dataset(self) -> tf.data.Dataset:
-        self._pipeline.layout.assign(layout_of(self._group.global_world))
+        self._pipeline.layout.assign(self._layout())
         return self._dataset
 
     def shards(self, element: tf.Tensor) -> Sequence[object]:
         (fingerprint, batch, layout), shards = element
-        shards = shards if layout.numpy().tolist() == layout_of(self._group.global_world) else self._map_again(batch)
+        shards = shards if layout.numpy().tolist() == self._layout() else self._map_again(batch)
         self._group.record_fingerprint(fingerprint)
         padding = self._given.padding_of_shards
-        return pad_to_longest(shards, padding, self._group.all_reduce_max) if padding else shards
+        return pad_to_longest(shards, padding, self._group.all_reduce_max) if padding and not self._maps_all else self._own(shards)
 
     def first_shards(self) -> Sequence[object]:
-        return self._map_again(first_unshuffled(self._pipeline.batches.dataset))
+        return self._own(self._map_again(first_unshuffled(self._pipeline.batches.dataset)))
+
+    def _layout(self) -> list[int]:
+        return [0, 1, 1] if self._maps_all else layout_of(self._group.global_world)
+
+    def _own(self, shards: Sequence[object]) -> Sequence[object]:
+        world = self._group.global_world
+        return [take_shard(shards[0], each, world.num_replicas) for each in world.parts] if self._maps_all else shards
 
     def _map_again(self, batch: object) -> Sequence[object]:
         with tf.device("CPU:0"):
-            self._pipeline.layout.assign(layout_of(self._group.global_world))
+            self._pipeline.layout.assign(self._layout())
             return self._pipeline.map_again(batch, self._pipeline.layout.read_value())
 
 
