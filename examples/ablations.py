@@ -53,7 +53,8 @@ def main() -> None:
                 keras.utils.set_random_seed(seed)
                 accuracies[variant].append(100 * METHODS[method][variant](task).evaluate(*task.test, batch_size=1000, verbose=0)[1])
                 print(f"{name:7} {method:10} seed {seed}  {variant:32} {accuracies[variant][-1]:.2f} %", flush=True)
-            found.setdefault(name, {}).setdefault(method, {}).update(accuracies)
+            rows = found.setdefault(name, {}).get(method, {}) | accuracies
+            found[name][method] = {variant: rows[variant] for variant in METHODS[method] if variant in rows}
             path.write_text(json.dumps(found, indent=1) + "\n")
     report(found, options.out)
 
