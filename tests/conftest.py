@@ -16,6 +16,7 @@ from tests.rank import ALLOWED_WARNINGS, collect_seldom
 from tests.references import FOLDER
 
 PURE = (
+    "cli/member/test_log.py",
     "cli/member/test_roster.py",
     "cli/test_findings.py",
     "cli/test_output.py",
