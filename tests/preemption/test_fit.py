@@ -115,6 +115,7 @@ def test_a_pipeline_over_ranks_stops_after_the_step():
     with pytest.raises(SystemExit, match="75"):
         train(model, saver := Saver())
     assert saver.events == [0, "saved"]
+    assert all(weight.size for weight in model.get_weights())
 
 
 @on_ranks(Layout(1))

@@ -94,6 +94,7 @@ class PreemptionHandler:
         getattr(self._call.callbacks, "_flush_futures", lambda: None)()  # Keras 3 may run `on_train_batch_end` in other threads
         if self._runner.recovery.remove_preempted():
             return
+        getattr(self._call.model, "tfdist_end_epoch", lambda: None)()  # a pipeline drains, and gathers its weights
         for save in self._savers:
             save()
         if self._coordinator.is_elastic:
