@@ -57,7 +57,7 @@ def test_microbatches_and_weight_averages():
     assert int(model.optimizer.iterations.numpy()) == 12
     assert [step.experimental_get_tracing_count() for step in model._hidden.runner._compiled.values()] == [1] * 4
     assert PipelineModel.from_config(model.get_config()).async_microbatches == 2
-    with refused(InvalidArgumentError, batch_size=1, microbatches=2):
+    with refused(InvalidArgumentError, batch_size=1, async_microbatches=2):
         fit(model, data, batch_size=1)
     for schedule, count in (("gpipe", 2), ("stash", 0), ("stash", 1.5)):
         with refused(InvalidArgumentError, async_microbatches=count):
@@ -81,3 +81,34 @@ def test_each_stage_accumulates_across_epochs():
         fit(model := pipeline(3, "spectrain", count, optimizer), data)
         assert_close(model.model.get_weights(), Accumulating(3, "spectrain", 3 * count).trained(data, 4 // count))
         assert int(optimizer.iterations.numpy()) == 4
+
+
+class Adam(Reference):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.gradients = [[] for _ in self.w]
+
+    def update(self, k, i, gradients):
+        self.gradients[k].insert(0, gradients)
+        for n, past in enumerate(zip(*self.gradients[k], strict=True)):
+            first = sum(0.1 * 0.9**age * each for age, each in enumerate(past))
+            second = sum(0.01 * 0.99**age * each**2 for age, each in enumerate(past))
+            self.v[k][n] = -0.01 * (1 - 0.99 ** len(past)) ** 0.5 / (1 - 0.9 ** len(past)) * first / (second**0.5 + 1e-4)
+        self.w[k] = [w + v for w, v in zip(self.w[k], self.v[k], strict=True)]
+
+
+class AccumulatingAdam(Accumulating, Adam):
+    """Adam's updates in place of SGD's."""
+
+
+@on_ranks(Layout(1))
+def test_adam_counts_the_updates_of_each_stage():
+    adam = keras.optimizers.Adam(0.01, beta_2=0.99, epsilon=1e-4, **({"gradient_accumulation_steps": 2} if KERAS_3 else {}))
+    fit(model := pipeline(2, "spectrain", 2, adam if KERAS_3 else GradientAccumulation(adam, 2)), data := some_data(28))
+    assert_close(model.model.get_weights(), AccumulatingAdam(2, "spectrain", 4).trained(data, 2))
+
+
+def test_ignored_microbatches_are_named_unless_they_are_loaded(caplog):
+    model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, microbatches=4, balance=[1, 1])
+    assert PipelineModel.from_config(model.get_config()).microbatches == 4
+    assert caplog.text.count("async_microbatches") == 1

@@ -47,7 +47,7 @@ class AsyncRunner:
     def train(self, batches: Sequence[Batch]) -> None:
         """Runs one round for each micro-batch of the new batches."""
         for batch in batches:
-            self._stages.check_batch_size(batch, self._count)
+            self._stages.check_batch_size(batch, self._count, name="async_microbatches")
         self._advance(list(batches))
 
     def finish(self) -> None:

@@ -136,6 +136,8 @@ class PipelineModel(keras.Model):
                 " HierarchicalStrategy(pipelined=2) makes stages of processes." if group.size > 1 else "",
             )
         self.microbatches, self.async_microbatches = microbatches or len(placement), async_microbatches
+        if schedule not in PLANS and (microbatches or 1) > async_microbatches == 1 and group.rank == 0:
+            _log.warning("schedule=%r ignores microbatches=%d: use `async_microbatches` to split batches.", schedule, microbatches)
         splits = (self.microbatches if schedule in PLANS else async_microbatches) > 1
         source, may_tie = as_functional(model), schedule in PLANS
         inline = cuts_nested_models(source, balance)
@@ -232,7 +234,10 @@ class PipelineModel(keras.Model):
         plain = keras.saving.deserialize_keras_object(config["model"], custom_objects=custom_objects)
         if not plain.built and isinstance(plain, keras.Sequential):  # Keras would build a Sequential model later
             plain.build(config["model"]["build_config"]["input_shape"])
-        return cls(plain, **{name: value for name, value in config.items() if name != "model"})
+        ignored = {} if config["schedule"] in PLANS else {"microbatches": config["microbatches"]}  # saved even if never given
+        model = cls(plain, **{name: value for name, value in config.items() if name not in ("model", *ignored)})
+        model.microbatches = ignored.get("microbatches", model.microbatches)
+        return model
 
     def make_train_function(self, force: bool = False) -> Callable[[Iterator[object]], dict[str, tf.Tensor]]:
         if getattr(self, "train_function", None) is not None and not force:

@@ -191,7 +191,7 @@ def _named_slots(
     """The weight averages, accumulators, and slots of our own optimizers, each with its attribute and its weight."""
     for each in nested(optimizer):
         for name, found in sorted(vars(each).items()):
-            slots = found() if name.startswith("_slots_") else found if name in (_AVERAGES, "_accumulated_gradients") else None
+            slots = found() if name.startswith("_slots_") else found if name in (_AVERAGES, "_accumulated_gradients") else []
             for variable in variables if slots else ():
                 if (slot := slots[index_of(each, variable)]) is not None:
                     yield name, unwrap(slot), unwrap(variable)

@@ -172,18 +172,18 @@ class Stages:
         """Runs a function as a step of the model's strategy, if it has one."""
         return self._strategy.run(fn) if self._model.has_strategy else fn()
 
-    def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False) -> None:
-        """Refuses, on all ranks alike, a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
+    def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False, name: str = "microbatches") -> None:
+        """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
         are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
         if samples % pieces if are_equal else 1 < pieces > samples:
             raise InvalidArgumentError(
-                'Micro-batches must not be empty, and with schedule="gpipe" of equal size: choose another batch size, or drop '
-                "the last batch with `drop_remainder=True`.",
+                f"Micro-batches must {'be of equal size' if are_equal else 'not be empty'}: change `{name}` or the batch size, "
+                "or drop the last batch with `drop_remainder=True`.",
                 batch_size=samples,
-                microbatches=microbatches,
+                **{name: microbatches},
                 pipelines=pipelines,
             )
 
