@@ -4,7 +4,6 @@ import logging
 import os
 import pathlib
 import signal
-import socket
 import time
 from unittest import mock
 
@@ -18,6 +17,7 @@ from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tests.references import once
 from tfdist.cluster.launch import JOINING
+from tfdist.comm.backends import control_plane
 from tfdist.compression import PowerSGD
 from tfdist.elastic.replay import ReplayableStep
 from tfdist.optimizers import DGC
@@ -71,7 +71,8 @@ class Churn(keras.callbacks.Callback):
 def distribute(most=3, per_host=1, **options):
     if this_rank() >= most:  # the replacement of the killed rank
         time.sleep(60)
-    socket.gethostname = lambda: f"host{this_rank() // per_host}"
+    # Only the topology gets these names: MPI ranks would connect to what `socket.gethostname` returns.
+    control_plane.socket = mock.Mock(gethostname=lambda: f"host{this_rank() // per_host}")
     return tfdist.distribute(**options)
 
 
