@@ -1,10 +1,11 @@
 """What DGC costs in accuracy, alone and in examples/five_methods.py, and how much sooner that recipe is done at 100 Mbit/s.
 
-    sudo python benchmarks/dgc.py                                   all cases: about half an hour on two cores
+    sudo python benchmarks/dgc.py                                   all cases: about an hour on two cores
     python benchmarks/dgc.py sgd flushed --tasks text --seeds 0
 
 Each run replaces its entry in the stored results as soon as it ends. Dense training does not depend on the number of ranks, so its
-accuracy is measured in one process. Times start with `fit`, and include tracing and a test after each epoch.
+accuracy is measured in one process. Times start with `fit`, and include tracing and a test after each epoch. Dense LARS
+computes in float32, which is faster on CPUs, and sends float32.
 """
 
 import argparse
@@ -41,15 +42,14 @@ class Case(NamedTuple):
     rate: float = 0.03  # this and the next are for the training of examples/ablations.py
     epochs: int = 6
     mbit: int | None = None
-    algorithm: str = "binary_blocks"
 
 
 CASES = {
     "sgd": Case("sgd"),
     "flushed": Case("flushed"),
     "flushed-4": Case("flushed", (4,)),
-    **{f"{name}-long": Case(name, seeds=1, epochs=24) for name in ("sgd", "flushed")},
-    **{f"{name}-rate-{rate}": Case(name, seeds=1, rate=rate) for rate in (0.1, 0.2) for name in ("sgd", "flushed", "paper")},
+    **{f"{name}-long": Case(name, seeds=1, epochs=18) for name in ("sgd", "flushed")},
+    **{f"{name}-rate-{rate}": Case(name, seeds=1, rate=rate) for rate in (0.1, 0.2, 0.4) for name in ("sgd", "flushed")},
     "lars": Case("lars"),
     "recipe-3": Case("recipe", (2, 1)),
     "recipe-6": Case("recipe", (3, 3), seeds=1),
@@ -71,7 +71,7 @@ def main() -> None:
         return
     launches = {}
     for name in options.cases:
-        launches.setdefault((CASES[name].ranks, CASES[name].mbit, CASES[name].algorithm), []).append(name)
+        launches.setdefault(name if CASES[name].mbit else CASES[name].ranks, []).append(name)  # timed cases all start cold
     with tempfile.TemporaryDirectory() as temporary:
         folder = options.data or pathlib.Path(temporary)
         for task in options.tasks:
@@ -98,7 +98,7 @@ def worker(names: list[str], tasks: list[str], seeds: list[int] | None, folder: 
     import tfdist
 
     if CASES[names[0]].ranks != (1,):
-        tfdist.distribute(algorithm=CASES[names[0]].algorithm)
+        tfdist.distribute(algorithm="binary_blocks")
     for task in tasks:
         arrays = tuple(np.load(folder / f"{task}.npz").values())
         for name in names:
@@ -116,7 +116,6 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
     case, epochs = CASES[name], []
     optimizer = {
         "sgd": lambda: keras.optimizers.SGD(case.rate, momentum=0.9),
-        "paper": lambda: DGC(case.rate, rampup_steps=100),
         "flushed": lambda: DGC(case.rate, rampup_steps=100, flush_momentum=True),
         "lars": lambda: five_methods.dense(task),
         "recipe": lambda: five_methods.sparse(task),

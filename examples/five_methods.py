@@ -2,7 +2,7 @@
 
     tfdist run -H a:2,b:1 examples/five_methods.py                  3 ranks on two hosts; about a minute on two cores
     tfdist run -H a:3,b:3 examples/five_methods.py --task text      6 ranks
-    tfdist run -np 3 examples/five_methods.py --dense               LARS with dense gradients, for comparison
+    tfdist run -np 3 examples/five_methods.py --dense               dense LARS in float32, for comparison
 
 The survey arXiv 1810.11787 recommends this combination. Prints the test accuracy of each epoch.
 """
@@ -28,7 +28,7 @@ def main() -> None:
     parser.add_argument("--dense", action="store_true", help="LARS without DGC")
     options = parser.parse_args()
     tfdist.distribute(algorithm="binary_blocks")
-    keras.mixed_precision.set_global_policy("mixed_float16")
+    keras.mixed_precision.set_global_policy("float32" if options.dense else "mixed_float16")
     keras.utils.set_random_seed(0)
     train, test = TASKS[options.task]()
     model = network(train)

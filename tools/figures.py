@@ -7,7 +7,7 @@ import json
 import pathlib
 import re
 from collections.abc import Iterator
-from statistics import median
+from statistics import mean, median, pstdev
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 Rows = Iterator[list[str]]
@@ -129,6 +129,41 @@ def sharded_steps(results: dict) -> Rows:
             labels = ["", ""]
 
 
+def dgc(results: dict) -> Rows:
+    def final(runs: dict) -> list[float]:
+        return [run["accuracy"][-1] for run in runs.values()]
+
+    def cell(cases: dict, name: str) -> str:
+        found = final(cases[name])
+        if not name.endswith("-timed"):
+            return f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})" if len(found) > 1 else f"{found[0]:.2f} (1)"
+        goal, run = mean(final(cases["lars"])) - 1, next(iter(cases[name].values()))
+        return next(
+            (f"{s:.0f} s" for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), "never"
+        )
+
+    yield ["", "Characters", "Text"]
+    tasks, sides = [results["runs"].get(task, {}) for task in ("images", "text")], {"sgd": "Dense momentum SGD", "flushed": "DGC"}
+    settings = {
+        "": "",
+        "-4": ", 4 ranks",
+        "-long": ", 18 epochs",
+        "-rate-0.1": ", rate 0.1",
+        "-rate-0.2": ", rate 0.2",
+        "-rate-0.4": ", rate 0.4",
+    }
+    for name, title in {
+        **{side + suffix: method + setting for suffix, setting in settings.items() for side, method in sides.items()},
+        "lars": "Dense LARS",
+        "recipe-3": "Five methods, 3 ranks",
+        "recipe-6": "Five methods, 6 ranks",
+        "lars-timed": "Time at 100 Mbit/s, dense LARS",
+        "recipe-timed": "Time at 100 Mbit/s, five methods",
+    }.items():
+        if any(name in cases for cases in tasks):
+            yield [title, *(cell(cases, name) if name in cases else "" for cases in tasks)]
+
+
 def pipeline(results: dict) -> Rows:
     titles = ["One device", "spectrain", "stale", "stash", "gpipe", "1f1b"]
     yield ["", *titles]
@@ -143,7 +178,7 @@ def device_backend(results: dict) -> Rows:
 
 
 TABLES = {
-    "docs/benchmarks.md": (fit, step_profile, allreduce, compression, checkpoint, memory, sharded_steps, pipeline),
+    "docs/benchmarks.md": (fit, step_profile, allreduce, compression, checkpoint, memory, sharded_steps, dgc, pipeline),
     "docs/gpus.md": (device_backend,),
 }
 

@@ -130,7 +130,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
         for argument, value in [("sparsity", sparsity), *((f"rampup[{i}]", value) for i, value in enumerate(rampup))]:
             check_number(argument, value, lambda s: 0 <= s < 1, "the fraction that is not sent, a number in [0, 1)")
         if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
-            raise InvalidArgumentError("`rampup` must increase and stay below `sparsity`.", rampup=rampup, sparsity=sparsity)
+            message = "`rampup` must increase and stay below `sparsity`: shorten it, or pass `rampup=()` for no warm-up."
+            raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
         check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer of steps, 1 or more")
         if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
             raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
