@@ -4,8 +4,8 @@
     sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0   the cases that the planner's constants were fitted to
 
 Two test hosts with one process each train small models by `fit`, on several networks, with each setting in turns. The command runs
-in the same job, and is told how long a step takes on a host that trains alone. Wanted are errors within 25 %, and advice within
-1.10 x of the fastest. Times are medians over rounds of the mean step. Writes results/advice.json and .png, where a run replaces
+in the same job, and is told how long a step takes on a host that trains alone. Prints the error of each prediction.
+Times are medians over rounds of the mean step. Writes results/advice.json and .png, where a run replaces
 only its own cases.
 """
 

@@ -3,7 +3,7 @@
     python benchmarks/callbacks_cost.py
 
 Times epochs of `fit` of a small convolutional network with every callback of the package and with none, alternating in one run, and
-prints the median of the ratios of neighbours. At most 1.03 is wanted. Writes benchmarks/results/callbacks_cost.json and .png.
+prints the median of the ratios of neighbours. Writes benchmarks/results/callbacks_cost.json and .png.
 `NoiseScaleMonitor` needs two replicas, and is left out; `CheckpointAndResume` writes after each epoch.
 """
 

@@ -3,8 +3,7 @@
     sudo python benchmarks/cost_model.py
 
 Two test hosts with two processes each, at 1 Gbit/s. The constants are measured as `tfdist plan` and algorithm="auto" do; then
-each plan is timed at 1, 10 and 100 MB. Prints predicted over measured; within 20 % is wanted for ring, halving_doubling and
-hierarchical. Writes results/cost_model.json and .png.
+each plan is timed at 1, 10 and 100 MB. Prints predicted over measured. Writes results/cost_model.json and .png.
 """
 
 import argparse

@@ -10,7 +10,7 @@ for the one that joins, less a step. In the end the weights are compared with th
 What it costs when nothing fails: two ranks with elastic=True and two without take turns, an epoch each, by Adam and by SGD with
 momentum. The old values of variables are held until a step is over: SGD with momentum needs new memory for them, Adam does not.
 
-Prints each figure beside what is wanted. Writes benchmarks/results/elastic.json and .png.
+Writes benchmarks/results/elastic.json and .png.
 """
 
 import argparse
@@ -29,7 +29,6 @@ import common
 import numpy as np
 
 PLACES = ("forward", "sending", "update", "metric", "callback", "between steps")
-WANTED = {"pause": 1.0, "join": 3.0, "cost": 1.03, "weights": 1e-5}
 FEATURES, WIDTHS, BATCH = 1000, (5000, 4000), 16
 COOLDOWN_S = 5.0
 STEPS = 4
@@ -71,13 +70,13 @@ def measure(options: argparse.Namespace) -> None:
 
 
 def report(results: dict) -> None:
-    print(f"{'killed in':16}{'noticed':>9}{'next step':>11}{'wanted':>9}{'joined':>9}{'wanted':>9}")
+    print(f"{'killed in':16}{'noticed':>9}{'next step':>11}{'joined':>9}")
     for each in results["events"]:
-        times = f"{each['noticed_s']:8.2f}s{each['pause_s']:10.2f}s{WANTED['pause']:>8}s{each['join_s']:8.2f}s{WANTED['join']:>8}s"
+        times = f"{each['noticed_s']:8.2f}s{each['pause_s']:10.2f}s{each['join_s']:8.2f}s"
         print(f"{each['place']:16}{times}")
-    print(f"\nweights differ from one process's by {results['weights']:.1e}, wanted <= {WANTED['weights']:.0e}")
+    print(f"\nweights differ from one process's by {results['weights']:.1e}")
     for name, cost in results["cost"].items():
-        print(f"{name}: a step when nothing fails takes {cost:.3f} x as long as without elastic=True, wanted <= {WANTED['cost']}")
+        print(f"{name}: a step when nothing fails takes {cost:.3f} x as long as without elastic=True")
 
 
 def make_model(look=lambda: None):

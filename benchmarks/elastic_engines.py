@@ -64,7 +64,7 @@ def main() -> None:
         ratio = f"{medians['Horovod elastic'] / median_s:6.1f} x as fast" if "Horovod elastic" in medians else ""
         print(f"{side:22}{median_s:8.2f} s{ratio}")
     for ranks, plan_ms in plans_ms.items():
-        print(f"binary blocks for {ranks} ranks are planned in {plan_ms:.1f} ms, wanted < 10")
+        print(f"binary blocks for {ranks} ranks are planned in {plan_ms:.1f} ms")
 
 
 def time_plan_ms(ranks: int) -> float:

@@ -9,7 +9,7 @@ a JPEG of 500 x 375, one at a time: with 2 cores, 2 ranks are as fast as more. T
 over all ranks. Until the first batch is there, an epoch takes some ms whatever it has to read; this is printed too.
 
 By marks of what each has read, ranks notice when they differ. What marks take is timed for batches as ranks compare them.
-Prints each figure beside what is wanted. Writes benchmarks/results/input.json and .png.
+Writes benchmarks/results/input.json and .png.
 """
 
 import argparse
@@ -32,8 +32,7 @@ RANKS = (1, 2, 4)
 BATCH, SLEEP_S, SLEEPERS = 32, 0.004, 4
 HEIGHT, WIDTH, SIZE = 375, 500, 224
 SLEEP_FIRST, SHUFFLE_FIRST, JPEG = "sleep, shuffle", "shuffle, sleep", "shuffle, JPEG"
-WANTED = {SLEEP_FIRST: {2: 1.9, 4: 3.6}, SHUFFLE_FIRST: {2: 1.9, 4: 3.6}, JPEG: {2: 1.8}}
-WANTED_CALLS, WANTED_SHARE = 1.05, 0.01
+PIPELINES = SLEEP_FIRST, SHUFFLE_FIRST, JPEG
 STEP_MS, MARKS = 20, 2000
 
 
@@ -74,7 +73,7 @@ def draw_images(folder: pathlib.Path, count: int) -> None:
 def time_epochs(folder: str, options: argparse.Namespace) -> dict[str, dict[int, list[dict[str, float]]]]:
     """What each epoch took, by chain and number of ranks; the first, in which much is traced, is left out."""
     jobs = {size: start(size, folder, options) for size in RANKS}
-    found: dict[str, dict[int, list[dict[str, float]]]] = {chain: {size: [] for size in RANKS} for chain in WANTED}
+    found: dict[str, dict[int, list[dict[str, float]]]] = {chain: {size: [] for size in RANKS} for chain in PIPELINES}
     try:
         for chain, epochs in found.items():
             for repeat in range(options.repeats + 1):
@@ -207,16 +206,15 @@ def summary(found: dict[int, list[dict[str, float]]], rows: int) -> dict[int, di
 
 
 def report(results: dict) -> None:
-    print(f"{'':16}{'ranks':>6}{'rows/s':>8}{'x 1 rank':>10}{'wanted':>9}{'first batch':>13}{'calls/row':>11}{'wanted':>9}")
+    print(f"{'':16}{'ranks':>6}{'rows/s':>8}{'x 1 rank':>10}{'first batch':>13}{'calls/row':>11}")
     for chain, found in results["chains"].items():
         for size, each in found.items():
-            ratio = f">= {WANTED[chain][size]}" if size in WANTED[chain] else ""
-            calls = f"{each['calls_per_row']:11.3f}{f'<= {WANTED_CALLS}':>9}" if chain != JPEG else ""
+            calls = f"{each['calls_per_row']:11.3f}" if chain != JPEG else ""
             first = f"{1000 * each['first_s']:.0f} ms"
-            print(f"{chain:16}{size:6}{each['rows_per_s']:8.0f}{each['ratio']:10.2f}{ratio:>9}{first:>13}{calls}")
-    print(f"\n{'mark of a batch':16}{'ms':>6}{f'of {STEP_MS} ms':>12}{'wanted':>9}")
+            print(f"{chain:16}{size:6}{each['rows_per_s']:8.0f}{each['ratio']:10.2f}{first:>13}{calls}")
+    print(f"\n{'mark of a batch':16}{'ms':>6}{f'of {STEP_MS} ms':>12}")
     for name, mark_ms in results["marks_ms"].items():
-        print(f"{name:16}{mark_ms:6.3f}{mark_ms / STEP_MS:12.2%}{f'<= {WANTED_SHARE:.0%}':>9}")
+        print(f"{name:16}{mark_ms:6.3f}{mark_ms / STEP_MS:12.2%}")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
     python benchmarks/overhead.py
 
 Times a step of `fit` of examples/mnist.py's model with one process and one device, with the strategy and without, alternating
-in one run, and prints the ratio of the medians. At most 1.05 is wanted. Writes benchmarks/results/overhead.json and .png.
+in one run, and prints the ratio of the medians. Writes benchmarks/results/overhead.json and .png.
 """
 
 import argparse

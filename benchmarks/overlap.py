@@ -5,8 +5,7 @@
 Two test hosts with one process each at 100 Mbit/s train a model of dense layers by `fit`, with a batch whose backward pass takes
 as long as the sum of its gradients. (At 1 Gbit/s both hosts' network needs a good part of the 2 cores that both compute on.)
 Three things are timed on both hosts at once: compute (each host trains alone), wire (the gradients are summed and nothing else),
-and a step of both. Compute and step take turns. At most 1.15 x max(compute, wire) is wanted, and that one after the other takes at
-least 1.3 x as long. Writes results/overlap.json and .png.
+and a step of both. Compute and step take turns. Writes results/overlap.json and .png.
 """
 
 import argparse

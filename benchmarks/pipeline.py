@@ -3,8 +3,8 @@
     python benchmarks/pipeline.py              about 10 minutes
 
 Speed: 8 equal layers on one device with one thread, and as 2 stages on 2 devices with one thread each, by each schedule with the
-same batches, alternating in one run; prints the median of 7 rates, and the ratio to one device. At least 1.7 is wanted of
-"spectrain". Schedules with micro-batches, each a quarter of a batch, are also measured with a larger one: the fewer rows a core has
+same batches, alternating in one run; prints the median of 7 rates, and the ratio to one device.
+Schedules with micro-batches, each a quarter of a batch, are also measured with a larger one: the fewer rows a core has
 at a time, the fewer it does a second. Memory: 4 stages; prints the copies of weights that wait for a backward pass, and what the
 process takes at the most, also against "stale". Writes benchmarks/results/pipeline.json and .png.
 

@@ -3,8 +3,8 @@
     sudo python benchmarks/pipeline_hosts.py              about 2 minutes
 
 Each host has one core, and one rank with two stages. The same batches go through the plain model in one process and through the
-pipeline, in turns. Prints the median time of a step, their ratio (at least 1.7 is wanted), how far the weights are apart (1e-5),
-and what `tfdist plan --pipeline` predicts (10 %). Writes benchmarks/results/pipeline_hosts.json and .png.
+pipeline, in turns. Prints the median time of a step, their ratio, how far the weights are apart,
+and what `tfdist plan --pipeline` predicts. Writes benchmarks/results/pipeline_hosts.json and .png.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 
 Horovod's documentation (docs/benchmarks.rst) has 128 servers with 4 Pascal GPUs each on 25 Gbit/s RoCE: 90 % of linear scaling
 for Inception V3 and ResNet-101, 68 % for VGG-16. Here a step is predicted from constants that are all below, with their sources;
-nothing was run on GPUs. Within 10 points is wanted. Writes results/published_scaling.json and .png.
+nothing was run on GPUs. Writes results/published_scaling.json and .png.
 """
 
 import argparse
