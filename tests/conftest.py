@@ -91,6 +91,7 @@ OLDEST = (
     "elastic/test_files.py::test_the_next_rank_writes_what_the_first_did[tensorflow-3x1]",
     "optimizers/kfac/test_kfac.py::test_layers_are_dealt_out_if_the_optimizer_is_sharded[mpi-2x1]",
     "optimizers/test_dgc.py::test_files_hold_what_a_rank_keeps[mpi-2x1]",
+    "optimizers/test_dgc_rules.py::test_equals_its_twin",
     "optimizers/test_gradient_accumulation.py::test_nothing_is_sent_but_in_the_last_batch[mpi-2x1]",
     "pipeline/test_copied_state.py::test_frozen_weights_lora_and_changed_attributes",
     "pipeline/test_masks.py::test_masks_cross_ranks[mpi-2x1]",

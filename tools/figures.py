@@ -170,6 +170,17 @@ def pipeline(results: dict) -> Rows:
     yield ["Samples/s", *(f"{results['medians'][title.lower()]:,.0f}" for title in titles)]
 
 
+def pipeline_depth(results: dict) -> Rows:
+    yield ["", "Synchronous", "spectrain"]
+    for task, title in (("images", "Characters"), ("text", "Text")):
+        sides = [[run[side] for run in results["results"][task].values()] for side in ("synchronous", "spectrain")]
+        yield [f"{title}, 8 stages", *(f"{mean(found):.2f}±{pstdev(found):.2f}" for found in sides)]
+    for name, case in results["results"]["speed"].items():
+        rates, where = case["samples_per_s"], "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
+        ratios = [ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)]
+        yield [f"Throughput over GPipe, {case['stages']} {where}", "", with_range(ratios)]
+
+
 def device_backend(results: dict) -> Rows:
     yield ["gradients", "with its default packing", "with packs of 1 MiB"]
     sides = ("MultiWorkerMirroredStrategy", "the same with packs of 1 MiB")
@@ -178,7 +189,18 @@ def device_backend(results: dict) -> Rows:
 
 
 TABLES = {
-    "docs/benchmarks.md": (fit, step_profile, allreduce, compression, checkpoint, memory, sharded_steps, dgc, pipeline),
+    "docs/benchmarks.md": (
+        fit,
+        step_profile,
+        allreduce,
+        compression,
+        checkpoint,
+        memory,
+        sharded_steps,
+        dgc,
+        pipeline,
+        pipeline_depth,
+    ),
     "docs/gpus.md": (device_backend,),
 }
 

@@ -15,7 +15,7 @@ from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fi
 from tests.references import once
 from tests.training import dense, some_data
 from tfdist._compat.variables import first_copy, unwrap
-from tfdist.errors import UnsupportedError
+from tfdist.errors import InvalidArgumentError, RankMismatchError, UnsupportedError
 from tfdist.pipeline import pipeline_model, PipelineModel
 
 L = keras.layers
@@ -164,3 +164,11 @@ def check_one_process_needs_no_other():
 def test_strategies_in_one_process():
     check_a_strategy_of_several_replicas_is_refused()
     check_one_process_needs_no_other()
+
+
+@on_ranks(LAYOUTS[0], timeout_s=90)
+def test_an_empty_shard_does_not_reach_batch_normalization():
+    strategy, model = pipelined(with_statistics, "spectrain")
+    with pytest.raises(RankMismatchError) if strategy.is_chief else refused(InvalidArgumentError, local_batch_size=0):
+        fit(model, some_data(rows=9), batch_size=8)
+    assert all(np.isfinite(first_copy(unwrap(each)).numpy()).all() for each in model.model.weights)

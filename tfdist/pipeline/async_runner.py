@@ -48,6 +48,7 @@ class AsyncRunner:
         """Runs one round for each micro-batch of the new batches."""
         for batch in batches:
             self._stages.check_batch_size(batch, self._count, name="async_microbatches")
+            self._stages.check_statistics(batch)
         self._advance(list(batches))
 
     def finish(self) -> None:

@@ -187,6 +187,17 @@ class Stages:
                 pipelines=pipelines,
             )
 
+    def check_statistics(self, batch: Batch) -> None:
+        """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use `unless_empty`."""
+        for layer in () if tf.nest.flatten(batch[0])[0].shape[0] else self._model._flatten_layers():
+            if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable and not layer.synchronized:
+                raise InvalidArgumentError(
+                    "Batch normalization in an asynchronous pipeline needs a sample for each rank: drop the last batch with "
+                    "`drop_remainder=True`.",
+                    layer=layer.name,
+                    local_batch_size=0,
+                )
+
     def shard(self, batches: Sequence[Batch]) -> list[tuple[Batch, tf.Tensor]]:
         """This pipeline's shard of each minibatch, with its share of the samples."""
         if self._owners is not None and len(self._owners.pipelines) > 1:

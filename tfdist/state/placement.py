@@ -7,6 +7,7 @@ import tensorflow as tf
 
 from tfdist._compat.variables import all_copies, copies, fill, first_copy
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import CheckpointError
 from tfdist.state.chunks import chunk_indices, Index, read_chunk, view_of, write_chunk
 
 
@@ -111,7 +112,11 @@ def split_rows(rows: int, holders: int) -> list[slice]:
 
 def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
     """The key of a variable in a checkpoint, and its placement when it was saved."""
-    return next((f"{kind.key}{index}", kind) for kind in (REPLICATED, PARTIAL, PER_RANK) if f"{kind.key}{index}" in keys)
+    for kind in (REPLICATED, PARTIAL, PER_RANK):
+        if f"{kind.key}{index}" in keys:
+            return f"{kind.key}{index}", kind
+    message = "The checkpoint has fewer variables than the model and its optimizer: use the same ones, or another directory."
+    raise CheckpointError(message, missing_variable=index)
 
 
 def placement_of(variable: tf.Variable) -> Placement:
