@@ -135,10 +135,10 @@ class RollbackOnDivergence(RateFactor):
             self._snapshot_batch, self._is_new = batch, True
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        measured = batch + 1 - loss_lag(self.model)
+        measured = batch - loss_lag(self.model) + 1
         if measured - self._first == self._seen:  # an asynchronous pipeline is filling
             return
-        loss = self._loss_of_batch(measured, logs or {})
+        loss = self._loss_of_batch(batch - loss_lag(self.model), logs or {})
         if self._divergence.is_reached(loss):
             self._roll_back(batch, loss)
         elif self._is_new and measured > self._snapshot_batch:
@@ -161,11 +161,11 @@ class RollbackOnDivergence(RateFactor):
         self.rollbacks = int(state["rollbacks"])
         self._divergence.state = state["divergence"]
 
-    def _loss_of_batch(self, measured: float, logs: dict[str, float]) -> float:
+    def _loss_of_batch(self, batch: float, logs: dict[str, float]) -> float:
         """The mean loss of the batches since the last call."""
         if "loss" not in logs:
             raise UnsupportedError("`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs))
-        mean, seen = float(logs["loss"]), measured - self._first
+        mean, seen = float(logs["loss"]), batch + 1 - self._first
         loss = (mean * seen - self._mean * self._seen) / (seen - self._seen)
         self._mean, self._seen = mean, seen
         return loss
