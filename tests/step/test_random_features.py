@@ -18,12 +18,13 @@ import pytest
 from tests.harness import Layout, RanksFailed, run_on_ranks
 from tests.preloaded import preloaded
 from tests.rank import this_rank
-from tests.step.feature_sets import draw, train
+from tests.step.feature_sets import draw, FeatureSet, train
 from tfdist.errors import IncompatibleFeaturesError
 
 COUNT, SEED = int(os.environ.get("TFDIST_TEST_SETS", "2")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
 ONLY = [int(index) for index in os.environ.get("TFDIST_TEST_ONLY", "").split(",") if index] or range(COUNT)
 LIMIT_S = int(os.environ.get("TFDIST_TEST_LIMIT_S", "180"))
+pytestmark = pytest.mark.skipif(keras.__version__ < "3", reason="the program is written for Keras 3")
 
 
 def train_all():
@@ -98,7 +99,6 @@ def drawn():
     return {features: index for index, features in enumerate(sets) if index in ONLY}
 
 
-@pytest.mark.skipif(keras.__version__ < "3", reason="the program is written for Keras 3")
 @pytest.mark.timeout(0)  # each set has its limit
 def test_random_sets_of_features(tmp_path):
     sets, verdicts = drawn(), {}
@@ -108,3 +108,9 @@ def test_random_sets_of_features(tmp_path):
         print(f"set {sets[features]}: {features}: {text}", flush=True)
     print(collections.Counter(text.partition(":")[0] for text in verdicts.values()))
     assert [index for index, text in verdicts.items() if text not in ("equal", "refused")] == []
+
+
+@pytest.mark.parametrize("features", [FeatureSet(2, "mpi", devices=2, eager=True, steps_per_execution=3)], ids=str)
+def test_chosen_sets(features, tmp_path):
+    results = dict(run([features, features.oracle], tmp_path))
+    assert verdict(features, results[features], results[features.oracle]) == "equal"

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
+from tfdist._compat.calls import current_call
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 
@@ -52,7 +53,11 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """The shards of the next batch, or an empty optional at the end."""
         if tf.executing_eagerly():
-            return _Optional(next(self, None))
+            value, call = next(self, None), current_call()
+            if call is None or getattr(call.model, "steps_per_execution", None) in (None, 1):
+                return _Optional(value)
+            # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only TensorFlow's.
+            return tf.experimental.Optional.empty(None) if value is None else tf.experimental.Optional.from_value(value)
         if self._elements == "replica batches":
             any_rank_has_data, batches = self._next_per_rank()
             return self._optional(any_rank_has_data, lambda: batches)
