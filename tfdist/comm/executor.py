@@ -226,7 +226,9 @@ class Executor(Sequencer):
         if self._backend.is_alone or not values:
             return self.local.all_reduce(values)
         reduce = functools.partial(self._all_reduce, values)
-        return self._timed([copies[0] for copies in values], lambda: when_due(self._compressed_reducer, state, reduce))
+        if self._compressed_reducer.start_step:
+            reduce = functools.partial(when_due, self._compressed_reducer, reduce=reduce)
+        return self._timed([copies[0] for copies in values], lambda: reduce(state))
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, by rank."""
