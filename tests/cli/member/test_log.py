@@ -53,7 +53,7 @@ def test_a_journal_of_1_0_0_opens_and_reaches_new_members(start, tmp_path):
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]
     with zipfile.ZipFile(pathlib.Path(__file__).with_name("journal-1.0.0.zip")) as archive:  # has each kind of change
         archive.extractall(tmp_path / "old")
-    logs = [start(peers[0], peers, "old"), start(peers[1], peers, "new"), start("no vote", peers, "guest")]
+    logs = [start(peers[0], peers, "old"), start(peers[1], peers, "new"), start("no vote", peers, "observer")]
     wait_for(lambda: all(log.has_majority and log.roster.ended == 2 for log in logs))
     for log in logs:
         assert (log.roster.addresses, log.roster._owners) == (["a:1", "b:1"], {"b:1": "b"})
