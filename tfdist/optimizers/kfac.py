@@ -119,6 +119,11 @@ class KFAC(Wrapper):
         strategy = tf.distribute.get_strategy()
         if is_ours(strategy) and strategy.is_chief and group_of(strategy).device:
             notice(_log, "K-FAC inverts its factors in host memory.")
+        if is_ours(strategy) and strategy.is_chief and group_of(strategy).compresses:
+            _log.warning(
+                "K-FAC amplifies the error of gradient compression, most in directions of low curvature. If training suffers, "
+                'raise `damping`, use compression="fp16", or remove `compression`.'
+            )
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         self.apply_reduced(reduce_to_owners(gradients, variables), variables)

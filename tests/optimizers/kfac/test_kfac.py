@@ -5,9 +5,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.comm.reducers.test_reducers import place_ranks
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import reference
+from tests.steps import logged
 from tests.training import assert_same_training, train, train_ours, train_plain
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
@@ -313,3 +315,31 @@ def test_steps_become_smaller_by_a_schedule():
         model.fit(x[:8], y[:8], batch_size=8, verbose=0)
         lengths[name] = sum(np.square(old - new).sum() for old, new in zip(before, model.get_weights(), strict=True)) ** 0.5
     assert lengths["falling"] == pytest.approx(lengths["constant"] / 100, rel=0.1)
+
+
+class RoundingKFAC(KFAC):
+    def apply_reduced(self, reduced, variables):
+        super().apply_reduced([tf.cast(tf.cast(each, tf.bfloat16), tf.float32) for each in reduced], variables)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplified():
+    """Both ranks have the same samples, so their sum is rounded once. Small integers make the gradient itself exact."""
+    rng = np.random.default_rng(0)
+    x, y = (np.tile(rng.integers(-32, 32, (2, width)), (2, 1)).astype("float32") / 32 for width in (256, 64))
+
+    def change(strategy, cls):
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((256,)), keras.layers.Dense(64, use_bias=False, kernel_initializer="zeros")])
+            model.compile(cls(1.0, 0.0, damping=3.0, kl_clip=None), product)
+            model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
+        return model.get_weights()[0]
+
+    with pytest.MonkeyPatch.context() as monkeypatch, logged() as lines:
+        place_ranks(monkeypatch, per_host=1)
+        strategy = HierarchicalStrategy(compression="bf16")
+        compressed = change(strategy, KFAC)
+        exact, rounded = (change(HierarchicalStrategy(communicator="local"), cls) for cls in (KFAC, RoundingKFAC))
+    assert np.linalg.norm(compressed - rounded) < 1e-4 * np.linalg.norm(exact)
+    assert np.linalg.norm(rounded - exact) > 10 * 2**-8 * np.linalg.norm(exact)
+    assert sum("amplifies" in line for line in lines) == strategy.is_chief
