@@ -25,14 +25,14 @@ class BatchSizeRamp(RateFactor):
     rate = base * f * B / B_0                            so once B has reached its limit, the rate falls
     ```
 
-    `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: give `fit` a dataset of `tfdist.data.rampable`.
+    `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` a dataset from `tfdist.data.rampable`.
     Beyond that size, and always with `mode="accumulate"`, gradients are accumulated, which needs
     `tfdist.optimizers.GradientAccumulation`. The steps per epoch, the progress bar and `LearningRateScaling` follow. The first
     epoch has the initial size, and so has the next `fit`. `logs["batch_size"]` is the epoch's batch size.
 
     Args:
         schedule: `{epoch: q}` multiplies the batch size by q, 1 or more, at these epochs. A decay callback of this package, such as
-            `StepDecay({30: 0.2})`, is turned into growth (do not also give it to `fit`). "plateau" multiplies by `factor` when
+            `StepDecay({30: 0.2})`, is turned into growth (do not also pass it to `fit`). "plateau" multiplies by `factor` when
             `monitor` has not decreased for `patience` epochs. "noise_scale" follows what a `NoiseScaleMonitor` earlier in the list
             has measured, by at most `factor` per epoch. "ranks" grows in proportion to the number of ranks as workers join, and
             does not shrink when they are lost.

@@ -46,21 +46,21 @@ class CheckpointAndResume(ControlCallback):
     run that is killed and restarted ends with the same weights as an uninterrupted one. Put it first in the list of callbacks. A
     state with NaN or infinity is not written, so the last good one stays.
 
-    A custom callback takes part by defining `get_state()`, which returns a dictionary of plain values, and `set_state(state)`. One
+    A custom callback is saved if it defines `get_state()`, which returns a dictionary of plain values, and `set_state(state)`. One
     that has attributes but not these methods is named in a warning.
 
     With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of ranks q, q + Q, q + 2 Q ...
 
     Args:
-        directory: The folder of this run, or a URL that starts with s3:// or gs://. Only rank 0 needs access to it.
+        directory: The directory of this run, or a URL that starts with s3:// or gs://. Only rank 0 needs access to it.
         every_epochs: The number of epochs between checkpoints, 1 or more. The last epoch is always saved. Defaults to 1.
         keep: The number of checkpoints to keep, 1 or more; a second one helps if the newest is damaged. Defaults to 2.
         every_steps: The number of steps between checkpoints within an epoch, 1 or more; delayed while gradients are accumulated,
             and skipped before the last step. On resuming, consumed batches are read and discarded. Defaults to `None`: never.
 
     Raises:
-        ValueError: If a number is out of range, or the URL is of another kind; in `fit`, if the folder holds checkpoints of another
-            model or of a newer tfdist, or only damaged ones. Nothing is overwritten then.
+        ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the directory holds checkpoints of another
+            model or of a newer tfdist, or only damaged ones. Nothing is overwritten.
         CheckpointError: On all ranks, at the next save or the end of `fit`, if a write has failed; it is also an `OSError`.
 
     Example:

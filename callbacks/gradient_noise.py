@@ -21,7 +21,7 @@ class GradientNoise(ControlCallback):
     Args:
         eta: The variance in the first update, 0 or more. Defaults to 0.01.
         gamma: The exponent of its decay, 0 or more. Defaults to 0.55.
-        seed: A whole number; the same on all ranks. Defaults to 0.
+        seed: An integer, the same on all ranks. Defaults to 0.
 
     Raises:
         ValueError: If a number is out of range; in `fit`, if two of these are given, or the optimizer is a legacy one.
@@ -42,7 +42,7 @@ class GradientNoise(ControlCallback):
     def __init__(self, eta: float = 0.01, gamma: float = 0.55, seed: int = 0) -> None:
         super().__init__()
         check_number("eta", eta, lambda e: e >= 0, "a variance, 0 or more")
-        check_number("gamma", gamma, lambda g: g >= 0, "a power, 0 or more")
+        check_number("gamma", gamma, lambda g: g >= 0, "an exponent, 0 or more")
         check_number("seed", seed, lambda s: s == int(s), "an integer")
         self.eta, self.gamma, self.seed = eta, gamma, int(seed)
 
@@ -52,7 +52,7 @@ class GradientNoise(ControlCallback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         if owner_of_hook(self.model.optimizer) is self.params:
-            raise InvalidArgumentError("Give `fit` only one GradientNoise.", duplicate=type(self).__name__)
+            raise InvalidArgumentError("Pass `fit` only one GradientNoise.", duplicate=type(self).__name__)
         unhook_gradients(self.model.optimizer)  # of a fit that was interrupted
         hook_gradients(self.model.optimizer, self._noise, self.params)
         retrace_train_step(self.model)

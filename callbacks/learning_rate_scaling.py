@@ -15,7 +15,7 @@ class LearningRateScaling(RateFactor):
     linear    f = B / base_batch_size          sqrt    f = sqrt(B / base_batch_size)
     ```
 
-    `B` is read at the start of each epoch, so it follows `BatchSizeRamp`. It is the global batch size: the one given to `fit`, or
+    `B` is read at the start of each epoch, so it follows `BatchSizeRamp`. It is the global batch size: the one passed to `fit`, or
     that of its dataset, on any number of ranks. Use it with `LearningRateWarmup`.
 
     Args:
@@ -57,7 +57,7 @@ class LearningRateScaling(RateFactor):
         samples = self.batch_size or step_batch_size()
         if samples is None:
             raise UnsupportedError(
-                "The global batch size of this dataset is unknown: give LearningRateScaling(batch_size=...).", batch_size=None
+                "The global batch size of this dataset is unknown: use LearningRateScaling(batch_size=...).", batch_size=None
             )
         self.scale = self._scale(samples * batches_of_update(self.model.optimizer)[1])
 

@@ -26,7 +26,7 @@ class OptimizerRestart(ControlCallback):
     same epochs.
 
     Args:
-        epochs: Restart at these epochs. Give exactly one of `epochs`, `every_epochs` and `monitor`.
+        epochs: Restart at these epochs. Pass exactly one of `epochs`, `every_epochs` and `monitor`.
         every_epochs: Restart at every n-th epoch, 1 or more, but not at epoch 0.
         monitor: Restart when this log has not decreased for `patience` epochs.
         patience: The patience of `monitor` in epochs, 1 or more. Defaults to 3.
@@ -57,7 +57,7 @@ class OptimizerRestart(ControlCallback):
         super().__init__()
         if sum(each is not None for each in (epochs, every_epochs, monitor)) != 1:
             raise InvalidArgumentError(
-                "Give exactly one of `epochs`, `every_epochs` and `monitor`.",
+                "Pass exactly one of `epochs`, `every_epochs` and `monitor`.",
                 epochs=epochs,
                 every_epochs=every_epochs,
                 monitor=monitor,

@@ -110,7 +110,7 @@ class RateProduct:
     def add(self, owner: RateFactor) -> None:
         """Adds a callback's factor."""
         if any(type(other) is type(owner) for other in self.owners):
-            raise InvalidArgumentError("Give `fit` only one learning rate callback of each class.", duplicate=type(owner).__name__)
+            raise InvalidArgumentError("Pass `fit` only one learning rate callback of each class.", duplicate=type(owner).__name__)
         self.owners.append(owner)
 
     def move_to(self, epoch: int, batch: int) -> None:

@@ -68,7 +68,7 @@ class RollbackOnDivergence(RateFactor):
 
     Raises:
         ValueError: If a number is out of range; in `fit`, if ranks do not all-reduce in every step.
-        RuntimeError: In `fit`, if training diverges once more.
+        RuntimeError: In `fit`, if training diverges again after `max_rollbacks` rollbacks.
 
     Example:
         >>> history = model.fit(x, y, verbose=0, callbacks=[RollbackOnDivergence(rate_factor=0.5)])

@@ -50,7 +50,7 @@ class TrainingReport(keras.callbacks.Callback):
     input_rank                 the rank that waited longest for its batches, if there are several
     rows_per_s                 samples per second of all ranks together
     loss_scale                 with mixed precision
-    handed_bytes               per step: what this rank gave the backend to all-reduce or all-gather, before compression
+    handed_bytes               per step: bytes this rank passed the backend to all-reduce or all-gather, before compression
     ranks, regroup_s           in elastic training: the number of processes, and how long reconfiguration has stalled the steps
     exchanges, staleness       with `sync`: the number of synchronizations, and the delay of gradients in steps
     exchange_s                 with `sync`: this rank's waiting time for synchronization, per step
@@ -62,7 +62,7 @@ class TrainingReport(keras.callbacks.Callback):
     which TensorBoard shows as one run each. If only rank 0 has the callback, waiting for their input counts as `wait_s`.
 
     Args:
-        directory: The folder; it is created if necessary, and files of those names in it are replaced.
+        directory: The output directory. It is created if necessary, and an existing report is replaced.
         port: Where rank 0 serves the latest values to Prometheus during `fit`: `http://HOST:PORT/metrics`. Defaults to `None`.
 
     Attributes:
@@ -90,7 +90,7 @@ class TrainingReport(keras.callbacks.Callback):
         super().__init__()
         patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
-            raise MissingPackageError("`TrainingReport` draws with matplotlib: pip install 'tfdist[report]'.")
+            raise MissingPackageError("`TrainingReport` needs matplotlib: pip install 'tfdist[report]'.")
         self.directory, self.port = local_folder(directory), port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
@@ -253,6 +253,6 @@ def input_advice(row: Mapping[str, float]) -> str:
         return ""
     where = f", longest on rank {row['input_rank']:.0f}" if "input_rank" in row else ""
     return (
-        f"Training waits for its input: {share:.0%} of a step in epoch {row['epoch'] + 1:.0f}{where}. See in "
-        "strategy.explain_input(dataset) what each rank does for all samples, and give map num_parallel_calls=tf.data.AUTOTUNE."
+        f"Training waits for its input: {share:.0%} of a step in epoch {row['epoch'] + 1:.0f}{where}. Use "
+        "strategy.explain_input(dataset) to find unsharded transformations, and pass num_parallel_calls=tf.data.AUTOTUNE to map."
     )

@@ -90,11 +90,13 @@ CONFLICTS = (
     _conflict("SYNC ASYNC_PIPELINE", "the stages have no common step at which to synchronize"),
     _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
     _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
-    _conflict("BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND", "its own all-reduce cannot run beside other collectives"),
+    _conflict(
+        "BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND", "its own all-reduce cannot run concurrently with other collectives"
+    ),
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS LOSS_SCALING ACCUMULATION", "ranks would wait in every batch to agree on skipping it"),
-    _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients travel unscaled, and small ones would underflow; use `bf16`"),
+    _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
     _conflict("FEDERATED EMA", "the optimizer, which holds the average, is reset for each client"),
     _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
@@ -106,7 +108,7 @@ CONFLICTS = (
     _conflict("ASYNC_PIPELINE ACCUMULATION LOSS_SCALING", "stages would skip different batches; use `async_microbatches`"),
     _conflict("WEIGHT_PREDICTION SHARDING", 'every replica predicts weights from the optimizer state; use `"stash"`'),
     _conflict("WEIGHT_PREDICTION DGC", 'sparse updates do not repeat, and each rank has its own momentum; use `"stash"`'),
-    _conflict("TIED_OVER_RANKS DGC", "each stage would send other elements of it"),
+    _conflict("TIED_OVER_RANKS DGC", "each stage would send different elements of it"),
     _conflict("POWER_SGD DGC", "both compress the same matrices"),
 )
 
@@ -122,7 +124,7 @@ def check_compatible(*in_use: Features) -> None:
         if all(feature in values for feature in features):
             first, *others = (feature.value for feature in features)
             raise IncompatibleFeaturesError(
-                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Leave out one of them.",
+                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Remove one of them.",
                 **{feature.name.lower(): values[feature] for feature in features},
             )
 

@@ -50,7 +50,7 @@ class IncompatibleFeaturesError(UnsupportedError):
 
 
 class CheckpointError(TfdistError, ValueError):
-    """A checkpoint or other stored file is damaged, or does not fit the model."""
+    """A checkpoint or other stored file is damaged, does not fit the model, or cannot be written."""
 
 
 class UsageError(TfdistError, RuntimeError):

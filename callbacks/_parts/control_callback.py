@@ -41,7 +41,7 @@ class ControlCallback(keras.callbacks.Callback):
         steps = self.params.get("steps")
         if not steps:
             raise UnsupportedError(
-                "This callback needs the number of steps per epoch, which is unknown: give `fit(steps_per_epoch=...)`.", steps=steps
+                "This callback needs the number of steps per epoch, which is unknown: pass `fit(steps_per_epoch=...)`.", steps=steps
             )
         accumulated, _ = batches_of_update(self.model.optimizer)
         return max(0.0, self._epoch + (batch - accumulated) / steps)

@@ -50,8 +50,8 @@ class BatchControl:
         self._accumulation = accumulating(optimizer)
         if mode == "data" and (self._ramp is None or data.has_steps):
             raise UnsupportedError(
-                "To grow the batches, give `fit` a dataset of tfdist.data.rampable and no `steps_per_epoch`, so that the size "
-                'changes between epochs; or use mode="accumulate".',
+                "To increase the batch size, pass `fit` a dataset from tfdist.data.rampable and omit `steps_per_epoch`, so that "
+                'the size changes between epochs; or use mode="accumulate".',
                 x=type(data.x).__name__,
                 has_steps_per_epoch=data.has_steps,
             )

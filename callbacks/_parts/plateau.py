@@ -28,7 +28,7 @@ class Plateau:
         if self.monitor not in logs and self.monitor.startswith("val_") and not is_validated_each_epoch():
             return False
         if self.monitor not in logs:
-            raise InvalidArgumentError(f"`monitor` must be one of the logs, {sorted(logs)}.", monitor=self.monitor)
+            raise InvalidArgumentError(f"`monitor` must be a key of the logs: {sorted(logs)}.", monitor=self.monitor)
         value, best, waited = float(logs[self.monitor]), self.state["best"], self.state["waited"] + 1
         if value < best - _MIN_DELTA:
             best, waited = value, 0

@@ -48,11 +48,11 @@ def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
 
     Example:
         >>> panels_of(["loss", "batch_size", "wait_s", "val_loss", "compute_s"])
-        [('loss', ['loss', 'val_loss']), ('batch_size', ['batch_size']), ('seconds of a step', ['wait_s', 'compute_s'])]
+        [('loss', ['loss', 'val_loss']), ('batch_size', ['batch_size']), ('step time (s)', ['wait_s', 'compute_s'])]
     """
     panels: dict[str, list[str]] = {}
     for name in names:
-        title = "seconds of a step" if name in _TIMES else name.removeprefix("val_")
+        title = "step time (s)" if name in _TIMES else name.removeprefix("val_")
         panels.setdefault(title, []).append(name)
     return list(panels.items())
 

@@ -61,8 +61,8 @@ class Resumption:
             return
         if self._is_over and _trained.get(os.path.realpath(directory), lambda: self._model)() is not self._model:
             _log.warning(
-                "This model is not trained: it loads the weights of another model that this process trained in %s. "
-                "Give each `fit` a folder of its own.", directory,
+                "This model is not trained: it loads the weights of another model that this process trained in %s. Use a "
+                "separate directory for each `fit`.", directory,
             )  # fmt: skip
         changed = changes(self._about.get("script", script), script)
         notice(_log, "%s", describe_resume(self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped))
@@ -129,20 +129,20 @@ def describe_resume(position: TrainingPosition, epochs: int, file: str, changed:
     """The log line of a resumed run: its position, its file, and the settings that have changed.
 
     Example:
-        >>> describe_resume(TrainingPosition(3, 0, 0, 0), 3, "runs/7/epoch-000003.tfdist", [])
-        '3 of 3 epochs are done, by runs/7/epoch-000003.tfdist. For more, raise `epochs`; to start over, give another folder.'
+        >>> describe_resume(TrainingPosition(3, 0, 0, 0), 3, "epoch-3.tfdist", [])
+        '3 of 3 epochs are done, according to epoch-3.tfdist. Raise `epochs` to continue, or use another directory to start over.'
     """
     if is_stopped:
-        line = f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, by {file}. "
-        line += "To continue, remove it; to start over, give another folder."
+        line = f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, according to {file}. "
+        line += "To continue, remove that callback; to start over, use another directory."
     elif position.epoch >= epochs:
-        line = f"{position.epoch} of {epochs} epochs are done, by {file}. "
-        line += "For more, raise `epochs`; to start over, give another folder."
+        line = f"{position.epoch} of {epochs} epochs are done, according to {file}. "
+        line += "Raise `epochs` to continue, or use another directory to start over."
     else:
         within = f", after step {position.step}" if position.step else ""
         line = f"Training resumes in epoch {position.epoch + 1} of {epochs}{within}, from {file}."
     if changed:
-        line += f" Since it was written the script has changed: {'; '.join(changed)}."
+        line += f" Since that checkpoint, the script has changed: {'; '.join(changed)}."
     if any("learning_rate" in change for change in changed):
-        line += " The learning rate stays as it is in the file; a LearningRateScheduler sets another."
+        line += " The checkpoint's learning rate is kept; use a LearningRateScheduler to change it."
     return line

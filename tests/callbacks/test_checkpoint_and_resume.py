@@ -309,12 +309,13 @@ def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
     assert logged(2) == []
     assert logged(4) == [f"Training resumes in epoch 3 of 4, from {tmp_path}/epoch-000002.tfdist."]
     assert logged(4) == [
-        f"4 of 4 epochs are done, by {tmp_path}/epoch-000004.tfdist. For more, raise `epochs`; to start over, give another folder."
+        f"4 of 4 epochs are done, according to {tmp_path}/epoch-000004.tfdist. "
+        "Raise `epochs` to continue, or use another directory to start over."
     ]
-    assert "Give each `fit` a folder of its own." in caplog.text
+    assert "Use a separate directory for each `fit`." in caplog.text
     (line,) = logged(5, optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8))
     assert "the script has changed: optimizer.learning_rate was 0.1, is 0.3; " in line
-    assert "optimizer.momentum was 0.9, is 0.8. The learning rate stays as it is in the file" in line
+    assert "optimizer.momentum was 0.9, is 0.8. The checkpoint's learning rate is kept" in line
 
 
 def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
@@ -352,7 +353,7 @@ def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
             super().__init__()
             self.count = 0
 
-    with pytest.warns(UserWarning, match=r"does not hold: Forgetful. Give them `get_state\(\)`") as caught:
+    with pytest.warns(UserWarning, match=r"does not hold: Forgetful. Define `get_state\(\)`") as caught:
         run(tmp_path, 3, Forgetful(), Noise())
     assert len(caught) == 1
 

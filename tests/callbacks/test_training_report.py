@@ -130,7 +130,7 @@ def test_prometheus_is_served_while_training(tmp_path):
 
 
 def test_panels():
-    assert panels_of(["a", "val_a", "wire_s", "b"]) == [("a", ["a", "val_a"]), ("seconds of a step", ["wire_s"]), ("b", ["b"])]
+    assert panels_of(["a", "val_a", "wire_s", "b"]) == [("a", ["a", "val_a"]), ("step time (s)", ["wire_s"]), ("b", ["b"])]
 
 
 def test_without_matplotlib(tmp_path, monkeypatch):

@@ -96,10 +96,10 @@ TWO_HOSTS = {"hosts": ("a", "b")}
         ),
         (trials(answer("Open MPI v5.0.11", right=False)), "failure", "mpirun gives a wrong result.*mpi4py"),
         ({"devices": ("GPU:0",)}, "warning", "without NCCL.*export HOROVOD_GPU_OPERATIONS=NCCL; pip install"),
-        ({"expects_gpus": True, "devices": ("CPU:0",)}, "failure", "driver has GPUs.*gpu"),
+        ({"expects_gpus": True, "devices": ("CPU:0",)}, "failure", "driver reports GPUs.*gpu"),
         ({"name_resolves": False}, "failure", "address, which Gloo.*/etc/hosts"),
         ({"shared_bytes": 64 * 2**20}, "warning", "/dev/shm has 64 MiB.*--shm-size"),
-        ({"programs": {"ssh": None}, **TWO_HOSTS}, "failure", "no ssh.*openssh-client"),
+        ({"programs": {"ssh": None}, **TWO_HOSTS}, "failure", "ssh is not installed.*openssh-client"),
         (TWO_HOSTS, "warning", "2 hosts have 1 names.*hostnamectl"),
         (
             {**TWO_HOSTS, **trials(answer("Gloo", {"a": [link(1500)], "b": [link(9000)]}))},

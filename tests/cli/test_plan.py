@@ -92,7 +92,7 @@ def test_advice(files):
         (["missing.json", "--network", "network.json"], "There is no such file. Received: model='missing.json'"),
         (["network.json", "--network", "network.json"], "). Received: model='network.json'"),
         (["none.json", "--network", "network.json"], "(it is empty). Received: model='none.json'"),
-        (["model.json", "--plot", "no/plan.png"], "a folder that exists"),
+        (["model.json", "--plot", "no/plan.png"], "an existing directory"),
         (["model.txt"], "with sizes in bytes. Received: model='model.txt'."),
         (["model.json", "--hosts", "4"], "--advise. Received: options=['--hosts']"),
         (["broken.keras", "--network", "network.json"], "Keras cannot load this model"),

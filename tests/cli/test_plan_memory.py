@@ -28,11 +28,11 @@ def plan(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("limits", "verdict"),
     [
-        ("", "give the free --memory-gb"),
+        ("", "pass the free --memory-gb"),
         ("--memory-gb 32", "fits on CPUs: tfdist.distribute(),"),
         ("--memory-gb 8", "fits on CPUs: tfdist.distribute(shard_weights='hosts')"),
         ("--device-memory-gb 4", "fits on GPUs: tfdist.distribute(shard_optimizer='hosts')"),
-        ("--device-memory-gb 0.4", "From 16 ranks on, tfdist.distribute(shard_weights=True) would"),
+        ("--device-memory-gb 0.4", "With 16 or more ranks, tfdist.distribute(shard_weights=True) would fit"),
         ("--device-memory-gb 1 --memory-gb 1", "nor would sharding over 4096 ranks"),
     ],
 )
@@ -83,7 +83,7 @@ def test_lora_saves_its_merged_kernel_whatever_the_batch_size():
 
 def test_what_cannot_be_counted_is_reported():
     (remark,) = layers_of(keras.Sequential([keras.Input((5, 3)), keras.layers.SimpleRNN(4)]))[1]
-    assert "too low" in remark
+    assert "underestimated" in remark
 
 
 def test_mixed_precision_saves_cast_weights_unless_they_are_sharded():

@@ -92,7 +92,7 @@ def test_hosts_of_a_file(tmp_path):
         (("--hostfile", os.devnull, "-H", "a", "x.py"), "either -H or --hostfile"),
         (("-np", "100000", "x.py"), "at most 1024 processes"),
         (("--grace-period", "inf", "x.py"), "grace_period=inf"),
-        (("--launcher", "mpirun", "-H", "2001:db8::1", "--dry-run", "x.py"), "no IPv6"),
+        (("--launcher", "mpirun", "-H", "2001:db8::1", "--dry-run", "x.py"), "not support IPv6"),
         (("--hostfile", "/nowhere/hosts", "x.py"), "No such file or directory: '/nowhere/hosts'"),
     ],
 )

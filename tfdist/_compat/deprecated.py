@@ -119,7 +119,7 @@ def accepts_old_arguments(cls: _Class) -> _Class:
             if old not in kwargs:
                 continue
             if new in kwargs or new in by_position:
-                raise ArgumentTypeError(f"`{old}` is the old name of `{new}`: give only `{new}`.", **{old: kwargs[old]})
+                raise ArgumentTypeError(f"`{old}` is the old name of `{new}`: pass only `{new}`.", **{old: kwargs[old]})
             _warn(f"{cls.__name__}({old}=)", f"use {new}=")
             kwargs[new] = kwargs.pop(old)
         init(*args, **kwargs)
@@ -136,4 +136,4 @@ def warn_of_fusion_bytes() -> None:
     """Warns of `tfdist plan --fusion-bytes`."""
     with warnings.catch_warnings():
         warnings.simplefilter("always", DeprecationWarning)  # a command has no user code, so Python would hide it
-        _warn("tfdist plan --fusion-bytes", "leave it out to predict for the strategy's default buckets")
+        _warn("tfdist plan --fusion-bytes", "omit it to predict for the strategy's default buckets")

@@ -60,7 +60,7 @@ def _refusing(apply: Callable[..., object]) -> Callable[..., object]:
 
 def _wrong_package(**culprit: str) -> LaunchError:
     return LaunchError(
-        f"tfdist distributes one Keras package in a process, and has chosen `{choice.resolve().__name__}`. Train with that one "
+        f"tfdist distributes one Keras package per process, and has chosen `{choice.resolve().__name__}`. Train with that one "
         f"only, or set {OVERRIDE}={_other_package()} before tfdist is imported.",
         package=_other_package(),
         **culprit,

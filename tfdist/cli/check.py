@@ -19,10 +19,12 @@ _COLOURS = {"failure": "bold red", "warning": "yellow", "note": "dim"}
 
 
 def check(
-    hosts: Annotated[list[str] | None, typer.Option("-H", "--hosts", help="Also test these hosts, such as a,b.")] = None,
-    interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
-    timeout_s: Annotated[float, typer.Option(min=1, help="How long a launcher may take.")] = 90.0,
+    hosts: Annotated[
+        list[str] | None, typer.Option("-H", "--hosts", help="Hosts to test, such as a,b. Default: this host.")
+    ] = None,
+    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
+    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
+    timeout_s: Annotated[float, typer.Option(min=1, help="Time limit for each launcher, in seconds.")] = 90.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
 ) -> None:
     """List what is installed, test each backend with an all-reduce of two ranks, and suggest a fix for each problem.

@@ -78,7 +78,7 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
 
 def _machine(facts: Facts) -> Iterator[Finding]:
     if facts.expects_gpus and not any("GPU" in device for device in facts.devices):
-        what = "The driver has GPUs, but TensorFlow finds none: training would run on the CPU."
+        what = "The driver reports GPUs, but TensorFlow finds none: training would run on the CPU."
         yield Finding("failure", what, "pip install '.[gpu]'   # in place of tensorflow-cpu; or CUDA_VISIBLE_DEVICES=-1")
     if not facts.name_resolves:
         what = "This host's name does not resolve to an address, which Gloo needs."
@@ -87,7 +87,9 @@ def _machine(facts: Facts) -> Iterator[Finding]:
         what = f"/dev/shm has {facts.shared_bytes // 2**20} MiB, and ranks of a host exchange data through it."
         yield Finding("warning", what, "docker run --shm-size 1g ...")
     if facts.hosts and not facts.programs.get("ssh"):
-        yield Finding("failure", "There is no ssh to start ranks on other hosts.", "sudo apt-get install openssh-client")
+        yield Finding(
+            "failure", "ssh is not installed, so ranks cannot start on other hosts.", "sudo apt-get install openssh-client"
+        )
 
 
 def _network(facts: Facts) -> Iterator[Finding]:

@@ -27,7 +27,7 @@ def split_host(host: str) -> tuple[str, int]:
         address = ipaddress.IPv6Address(name[1:-1] if found else name)
         return "localhost" if address.is_loopback else f"[{address}]", slots
     if not found or name.startswith("[") or name.isdecimal():
-        raise InvalidArgumentError("A host is a name, or a name and its number of slots, as a:2.", host=host)
+        raise InvalidArgumentError("A host must be NAME or NAME:SLOTS, such as a:2.", host=host)
     return next((own for own in ("localhost", socket.gethostname()) if own.lower() == name.lower()), name), slots
 
 
@@ -51,7 +51,7 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
         try:
             found = _read_line(_GRID_ENGINE.sub(r"\1", line))
             if not is_discovered and len(found) > 1:
-                raise InvalidArgumentError("A line has one host and its settings, as: a slots=2.", text=line)
+                raise InvalidArgumentError("Each line must have one host and its settings, such as: a slots=2.", text=line)
         except InvalidArgumentError as error:
             cause = str(error).partition(" Received:")[0]
             raise InvalidArgumentError(cause, file=file, line=number, text=line) from error
@@ -80,10 +80,10 @@ def _read_line(line: str) -> list[tuple[str, int]]:
         name, slots = hosts[-1]
         if not key or re.fullmatch(_SLOTS, key):
             if not value.isdecimal() or not int(value) or slots not in (0, int(value)):
-                raise InvalidArgumentError("A host has one number of slots, which is 1 or more.", setting=word)
+                raise InvalidArgumentError("A host must have a single slot count of 1 or more.", setting=word)
             hosts[-1] = name, int(value)
         elif key in _SSH:
             _log.warning("%s of host %s has no effect: set it in ~/.ssh/config.", word, name)
         elif not _UNUSED.fullmatch(key):
-            raise InvalidArgumentError(f"There is no setting {key}: give a host's slots as slots=2.", setting=word)
+            raise InvalidArgumentError(f"Unknown host setting {key}: specify slots as slots=2.", setting=word)
     return hosts

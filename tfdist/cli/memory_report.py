@@ -55,13 +55,13 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
     }
     where = "GPUs" if limits.device_bytes else "CPUs"
     if not any(limits):
-        verdict = "For the cheapest that fits, give the free --memory-gb of a host or --device-memory-gb of a GPU."
+        verdict = "For a recommendation, pass the free --memory-gb of a host or --device-memory-gb of a GPU."
     elif best:
         usage = limits.usage(best, job.ranks_per_host)
         verdict = f"Cheapest that fits on {where}: {_describe(best)}, in {100 * usage:.0f} % of the memory."
         verdict += " That is within the error of the estimate." if usage > _CLOSE else ""
     elif larger:
-        verdict = f"Nothing fits on {where}. From {larger[0] * job.ranks_per_host} ranks on, {_describe(larger[1])} would."
+        verdict = f"Nothing fits on {where}. With {larger[0] * job.ranks_per_host} or more ranks, {_describe(larger[1])} would fit."
     else:
         verdict = (
             f"Nothing fits on {where}, nor would sharding over {max(max_ranks, job.ranks)} ranks. Each rank builds the whole model "

@@ -30,34 +30,48 @@ def _deprecated_fusion_bytes(context: typer.Context, value: int) -> int:
 
 
 def plan(
-    model: Annotated[str, typer.Argument(help="A model of keras.applications, a .keras file, or a .json list of sizes in bytes.")],
-    network: Annotated[pathlib.Path | None, typer.Option(help="A file from --save-network; else it is measured.")] = None,
-    gbit_per_s: Annotated[float | None, typer.Option(min=0.001, help="Bandwidth between hosts; else --network's, or 10.")] = None,
-    save_network: Annotated[pathlib.Path | None, typer.Option(help="Where to write the measured network constants.")] = None,
+    model: Annotated[
+        str, typer.Argument(help="A keras.applications model name, a .keras file, or a .json list of gradient sizes in bytes.")
+    ],
+    network: Annotated[pathlib.Path | None, typer.Option(help="A file from --save-network. Default: measure the network.")] = None,
+    gbit_per_s: Annotated[
+        float | None, typer.Option(min=0.001, help="Bandwidth between hosts. Default: measured or from --network, otherwise 10.")
+    ] = None,
+    save_network: Annotated[pathlib.Path | None, typer.Option(help="Save the network measurements to this file.")] = None,
     devices_per_host: Annotated[int, typer.Option(min=1, max=4096, help="Ranks per host in the predictions.")] = 4,
-    max_devices: Annotated[int, typer.Option(min=2, max=4096, help="The largest job.")] = 4096,
-    mtbf_h: Annotated[float, typer.Option(min=0, help="Mean hours between failures of a rank; reports their cost.")] = 0.0,
-    checkpoint_s: Annotated[float, typer.Option(min=0.001, help="How long training pauses for a checkpoint.")] = 10.0,
-    restart_s: Annotated[float, typer.Option(min=0, help="From a failure until training resumes from a checkpoint.")] = 120.0,
-    pause_s: Annotated[float, typer.Option(min=0, help="From a failure until a job with --min-np continues.")] = 2.0,
+    max_devices: Annotated[int, typer.Option(min=2, max=4096, help="Largest number of devices to predict for.")] = 4096,
+    mtbf_h: Annotated[
+        float, typer.Option(min=0, help="Report the cost of failures for this mean time between failures per rank, in hours.")
+    ] = 0.0,
+    checkpoint_s: Annotated[float, typer.Option(min=0.001, help="Seconds that training pauses for a checkpoint.")] = 10.0,
+    restart_s: Annotated[float, typer.Option(min=0, help="Seconds to restart from a checkpoint after a failure.")] = 120.0,
+    pause_s: Annotated[float, typer.Option(min=0, help="Seconds for an elastic job to recover from a failure.")] = 2.0,
     sync: Annotated[bool, typer.Option(help="Also report the step time under each sync policy.")] = False,
-    given_step_s: Annotated[float | None, typer.Option("--step-s", min=0.0001, help="Single-process step time; else 0.1.")] = None,
+    given_step_s: Annotated[
+        float | None, typer.Option("--step-s", min=0.0001, help="Single-process step time, in seconds. Default: 0.1.")
+    ] = None,
     given_spread_s: Annotated[
         float | None,
-        typer.Option("--spread-s", min=0, help="The standard deviation of --step-s; else 0.01, or a tenth of it if that is less."),
+        typer.Option("--spread-s", min=0, help="Standard deviation of the step time. Default: --step-s / 10, at most 0.01."),
     ] = None,
-    advised: Annotated[bool, typer.Option("--advise", help="Recommend a setting, for steps of --step-s.")] = False,
-    hosts: Annotated[int | None, typer.Option(min=1, max=1024, help="For --advise, --memory and --pipeline; else 2.")] = None,
-    memory_gb: Annotated[float | None, typer.Option(min=0.001, help="Free memory per host, for --advise and --memory.")] = None,
-    slots: Annotated[int | None, typer.Option(min=0, help="Optimizer state values per weight; else 2, as for Adam.")] = None,
+    advised: Annotated[bool, typer.Option("--advise", help="Recommend strategy settings for a step time of --step-s.")] = False,
+    hosts: Annotated[
+        int | None, typer.Option(min=1, max=1024, help="Number of hosts, for --advise, --memory and --pipeline. Default: 2.")
+    ] = None,
+    memory_gb: Annotated[
+        float | None, typer.Option(min=0.001, help="Free memory per host, for --advise and --memory. Default: no limit.")
+    ] = None,
+    slots: Annotated[int | None, typer.Option(min=0, help="Optimizer state values per weight. Default: 2 (Adam).")] = None,
     pipeline: Annotated[bool, typer.Option(help="Report the step time of each pipeline layout instead.")] = False,
     batch_size: Annotated[int, typer.Option(min=1, help="The global batch size, for --pipeline and --memory.")] = 256,
     memory: Annotated[bool, typer.Option(help="Report the memory of a rank with each kind of sharding instead.")] = False,
-    device_memory_gb: Annotated[float | None, typer.Option(min=0.001, help="Free memory per GPU, for --memory.")] = None,
+    device_memory_gb: Annotated[
+        float | None, typer.Option(min=0.001, help="Free memory per GPU, for --memory. Default: no limit.")
+    ] = None,
     sequence_length: Annotated[int | None, typer.Option(min=1, help="For --memory: the size of unknown input dimensions.")] = None,
     lora_rank: Annotated[int | None, typer.Option(min=1, help="For --memory: enable LoRA on a KerasHub backbone.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, in seconds and bytes.")] = False,
-    plot: Annotated[pathlib.Path | None, typer.Option(help="Where to plot the predictions (needs matplotlib).")] = None,
+    plot: Annotated[pathlib.Path | None, typer.Option(help="Save a plot to this file (needs matplotlib).")] = None,
     fusion_bytes: Annotated[int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)] = DEFAULT_FUSION_BYTES,
 ) -> None:
     """Predict the time of each all-reduce algorithm for a model's gradients, for 2 to 4,096 devices, or its memory.
@@ -74,11 +88,11 @@ def plan(
         check_model(model)
         for number in (gbit_per_s, mtbf_h, checkpoint_s, restart_s, pause_s, step_s, spread_s, memory_gb, device_memory_gb):
             if not math.isfinite(number or 0):
-                raise InvalidArgumentError("The options take finite numbers.", value=number)
+                raise InvalidArgumentError("Option values must be finite numbers.", value=number)
         launch = read_launch(os.environ)
         for path in () if launch and launch.rank else (save_network, plot):  # other hosts need not have the folder
             if path is not None and (path.is_dir() or not path.parent.is_dir()):
-                raise InvalidArgumentError("An output must be a file in a folder that exists.", path=str(path))
+                raise InvalidArgumentError("An output path must be a file in an existing directory.", path=str(path))
         if plot is not None and importlib.util.find_spec("matplotlib") is None:
             raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
         for_advice = {"--hosts": None if pipeline else hosts, "--memory-gb": memory_gb, "--slots": slots}

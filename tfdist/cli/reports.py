@@ -80,7 +80,7 @@ def _link(name: str, link: Link) -> str:
 
 def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: float, max_ranks: int) -> Report:
     """Reports the cost of failures, from 4 ranks on; slowdowns are capped at 10."""
-    names = ("ranks", "failures a day", "checkpoint every", "overhead *", "if hourly *", "with --min-np *")
+    names = ("ranks", "failures per day", "checkpoint every", "overhead *", "if hourly *", "with --min-np *")
     title = "Cost of failures, with CheckpointAndResume or --min-np"
     results, table = {}, _table(title, "* relative to training without failures.", *names)
     for ranks in _powers(4, max_ranks):
@@ -154,7 +154,7 @@ def _recommend(settings: Sequence[Setting], best: Sequence[Setting | None], memo
     if any("compression" in each.write for each in settings) and not any("powersgd" in each.write for each in settings):
         yield "PowerSGD is left out: it compresses matrices, and a list of sizes has none."
     if any(each.write == DGC for each in settings):
-        yield "DGC replaces your optimizer by momentum SGD. Its figures hold after its warm-up."
+        yield "DGC replaces your optimizer with momentum SGD. Its figures hold after its warm-up."
     yield f"Best: {_describe(advised)}."
     if advised.write and advised.step_s < settings[0].step_s and advised.high_s > settings[0].low_s:
         yield "Its lead over the default is within the error: time an epoch of each."

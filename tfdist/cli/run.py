@@ -31,30 +31,46 @@ _WARNINGS, _ERRORS = "1", "2"
 
 def run(
     argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
-    processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Total processes; 0: one per slot of -H.")] = 0,
-    min_processes: Annotated[int, typer.Option("--min-np", min=0, help="Survive lost workers, while so many remain.")] = 0,
+    processes: Annotated[
+        int,
+        typer.Option(
+            "-np", "-n", "--processes", min=0, help="Number of processes; 0 means one per slot of -H, or one without hosts."
+        ),
+    ] = 0,
+    min_processes: Annotated[
+        int, typer.Option("--min-np", min=0, help="Minimum number of workers in elastic training; 0 disables elastic training.")
+    ] = 0,
     max_processes: Annotated[
-        int, typer.Option("--max-np", min=0, help="With --min-np: add and replace workers, up to so many.")
+        int, typer.Option("--max-np", min=0, help="With --min-np: add and replace workers up to this number; 0 adds none.")
     ] = 0,
     host_script: Annotated[
-        str, typer.Option("--host-discovery-script", help="With --max-np: prints the hosts, one per line, as a:2.")
+        str, typer.Option("--host-discovery-script", help="With --max-np: a script that prints one host per line, such as a:2.")
     ] = "",
     patience_s: Annotated[
-        float, typer.Option("--drop-slow-s", min=0, help="With --min-np: drop a worker that stalls the others for so many seconds.")
+        float,
+        typer.Option(
+            "--drop-slow-s", min=0, help="With --min-np: evict a worker that stalls the job for this many seconds; 0 disables it."
+        ),
     ] = 0,
     hosts: Annotated[
-        list[str] | None, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")
+        list[str] | None,
+        typer.Option(
+            "-H",
+            "--hosts",
+            help="Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: the Slurm allocation, or this host.",
+        ),
     ] = None,
-    hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file of hosts, one per line: a slots=2.")] = None,
-    launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
-    interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
+    hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file with one host per line, such as: a slots=2.")] = None,
+    launcher: Annotated[str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")] = "auto",
+    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
+    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
     all_output: Annotated[bool, typer.Option("--all-output", help="Show the output of every rank, not only rank 0.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the command and exit.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the command as JSON and exit.")] = False,
-    grace_period: Annotated[float, typer.Option(min=0, help="Seconds that ranks have from SIGTERM to SIGKILL.")] = GRACE_PERIOD_S,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the launch command and exit.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the launch command as JSON and exit.")] = False,
+    grace_period: Annotated[float, typer.Option(min=0, help="Seconds between SIGTERM and SIGKILL.")] = GRACE_PERIOD_S,
     stall_timeout: Annotated[
-        float | None, typer.Option(min=0, help="End a job that a rank stalls for so many seconds; 0: never. Default: 1800 in fit.")
+        float | None,
+        typer.Option(min=0, help="Abort if a rank stalls for this many seconds; 0 means no limit. Default: 1800 in fit."),
     ] = None,
 ) -> None:
     """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
@@ -87,7 +103,7 @@ def run(
     environ = {**os.environ, **variables}
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
-        typer.echo(f"WARNING: {KEY} is not passed on: horovodrun would expose it to every user of a host.", err=True)
+        typer.echo(f"WARNING: {KEY} is not forwarded: horovodrun would expose it to every user of a host.", err=True)
     if chosen == "horovodrun" and job.hosts and "SLURM_JOB_ID" in environ:
         environ.pop("CUDA_VISIBLE_DEVICES", None)  # it forwards everything, and these are the GPUs of the first node only
     if dry_run:
@@ -107,9 +123,9 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
     if hostfile is None:
         return names
     if names:
-        raise InvalidArgumentError("Give either -H or --hostfile.", hosts=names, hostfile=str(hostfile))
+        raise InvalidArgumentError("Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile))
     if not (names := read_hostfile(decode(hostfile.read_bytes()), str(hostfile))):
-        raise InvalidArgumentError("The host file names no host: write one per line, as: a slots=2.", hostfile=str(hostfile))
+        raise InvalidArgumentError("The host file names no host: write one per line, such as: a slots=2.", hostfile=str(hostfile))
     return names
 
 
@@ -167,12 +183,12 @@ def choose(job: Job, launcher: str) -> str:
         message = "mpirun survives lost workers, but cannot add any: omit --launcher or --max-np."
         raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes)
     if job.has_ipv6 and launcher != "tensorflow":
-        message = "This launcher takes no IPv6 addresses: use host names, or omit --launcher."
+        message = "This launcher does not support IPv6 addresses: use host names, or omit --launcher."
         raise InvalidArgumentError(message, launcher=launcher, hosts=job.hosts)
     if launcher == "none" and job.size > 1:
-        raise InvalidArgumentError("Several processes need a launcher.", launcher=launcher, np=job.size)
+        raise InvalidArgumentError("Several processes need a launcher: omit --launcher none.", launcher=launcher, np=job.size)
     if launcher == "tensorflow" and job.interface:
-        message = "This launcher takes no --interface: give -H the addresses of the network to use."
+        message = "This launcher does not support --interface: pass -H the addresses of the network to use."
         raise InvalidArgumentError(message, launcher=launcher, interface=job.interface)
     return launcher
 

@@ -47,7 +47,7 @@ class Job:
         if self.host_script and not self.max_processes:
             raise InvalidArgumentError("--host-discovery-script needs --max-np.", host_discovery_script=self.host_script)
         if not 0 <= self.grace_period_s < math.inf or math.isnan(self.patience_s):
-            message = "--grace-period and --drop-slow-s are numbers of seconds."
+            message = "--grace-period and --drop-slow-s must be numbers of seconds."
             raise InvalidArgumentError(message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s)
         most = max(self.size, 0 if self.host_script else self.max_processes)
         if max((min(count, most) for _, count in self.slots), default=most) > _MAX_PER_HOST:
@@ -56,7 +56,7 @@ class Job:
         total_slots = sum(count for _, count in self.slots)
         wanted = max(self.processes, 0 if self.host_script else self.max_processes)
         if self.hosts and total_slots < wanted:
-            message = f"The hosts have only {total_slots} slots; a:2 is a host with two."
+            message = f"The hosts have only {total_slots} slots: lower -np, or add slots, as in -H a:2."
             raise InvalidArgumentError(message, np=self.processes, max_np=self.max_processes, hosts=self.hosts)
 
     @property
@@ -102,7 +102,7 @@ def remarks(job: Job, script: str, cores: int, gpus: int) -> Iterator[str]:
     if job.size > 1 and not job.hosts and not gpus and cores < 8 * job.size:
         yield f"{job.size} processes share the {cores} cores of this machine: good for a test; one process is as fast, or faster."
     if late := next((argument for argument in job.argv[1:] if argument in ("-np", "-H", "--hostfile", "--launcher")), ""):
-        yield f"WARNING: arguments after the script are the script's: if {late} is for tfdist, put it before {job.argv[0]}."
+        yield f"WARNING: arguments after the script are passed to the script: if {late} is for tfdist, put it before {job.argv[0]}."
     if script and job.size > 1 and not re.search(r"tfdist\.\w|from (tfdist|mpi4py)|horovod|tf\.distribute", script):
         yield (
             f"WARNING: nothing in {job.argv[0]} connects the {job.size} processes: unless what it imports does, each trains a "

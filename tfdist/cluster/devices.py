@@ -96,7 +96,7 @@ def find_devices(names: Sequence[str]) -> list[str]:
     """Validates the device names that a user gave, and returns their short names."""
     short, known = [short_name(name) for name in names] if isinstance(names, list | tuple) else [], known_devices()
     if not short or len(set(short)) < len(short) or not set(short) <= set(known):
-        raise InvalidArgumentError(f"`devices` must be a list of names of devices, each once, out of {known}.", devices=names)
+        raise InvalidArgumentError(f"`devices` must be a list of distinct device names from {known}.", devices=names)
     return short
 
 

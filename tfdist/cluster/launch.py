@@ -76,7 +76,7 @@ class Launch:
     backend: str | None  # such as "mpi"; None if no backend supports this launcher
     variables: tuple[str, ...]  # the environment variables that this was read from
     addresses: tuple[str, ...] = ()  # host:port by rank; empty if the backend finds its peers itself
-    hint: ClassVar = "Start it with `tfdist run -np N script.py`, by `mpirun` or `horovodrun`, or give each process a TF_CONFIG"
+    hint: ClassVar = "Start it with `tfdist run -np N script.py`, `mpirun` or `horovodrun`, or set TF_CONFIG for each process"
 
     def __str__(self) -> str:
         return f"{self.launcher} ({', '.join(self.variables)})"
@@ -172,7 +172,7 @@ def _read_tf_config(text: str) -> Launch | None:
             )
         return None
     if misspelt := [name for name in cluster if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING]:
-        raise InvalidArgumentError(f"The jobs of TF_CONFIG that train are named {', '.join(_TRAINING)}.", jobs=misspelt)
+        raise InvalidArgumentError(f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.", jobs=misspelt)
     addresses = {(name, str(number)): address for name in _TRAINING for number, address in _read_job(name, cluster.get(name))}
     tasks, workers = list(addresses), list(addresses.values())
     if (kind, index) not in tasks:
@@ -180,7 +180,7 @@ def _read_tf_config(text: str) -> Launch | None:
     if len(set(workers)) < len(workers):
         raise InvalidArgumentError("Each task of TF_CONFIG needs a different address.", cluster=cluster)
     if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
-        raise InvalidArgumentError("TF_CONFIG must give each task's address as host:port.", addresses=wrong)
+        raise InvalidArgumentError("TF_CONFIG must specify each task's address as host:port.", addresses=wrong)
     rank = tasks.index((kind, index))
     return Launch("TF_CONFIG", rank, len(workers), "tcp", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
 
@@ -192,5 +192,7 @@ def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
     if isinstance(tasks, list):
         return [(index, str(address).strip()) for index, address in enumerate(tasks)]
     if tasks:
-        raise InvalidArgumentError("A job of TF_CONFIG is a list of addresses, or a dictionary of them by index.", **{name: tasks})
+        raise InvalidArgumentError(
+            "A job in TF_CONFIG must be a list of addresses, or a dictionary of them by index.", **{name: tasks}
+        )
     return []

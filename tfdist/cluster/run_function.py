@@ -67,7 +67,9 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
             given = cloudpickle.dumps((sys.path, function, arguments))
         except Exception as error:
             names = ", ".join(_unpicklable(function, arguments, cloudpickle.dumps)) or repr(function)
-            raise ArgumentTypeError(f"Create inside the function what cannot be pickled ({error}).", unpicklable=names) from error
+            raise ArgumentTypeError(
+                f"An object cannot be pickled ({error}): create it inside the function.", unpicklable=names
+            ) from error
         (folder / _FUNCTION_FILE).write_bytes(given)
         code = _run_with_output([sys.executable, "-c", _COMMAND, "run", "-np", str(np), "-m", __name__, name])
         files = [folder / _RESULT_FILE.format(rank) for rank in range(np)]

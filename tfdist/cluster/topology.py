@@ -10,8 +10,8 @@ class Topology:
     """Where each rank runs and how many devices it holds.
 
     ```
-    hosts=("a", "a", "b", "b"), devices=(1, 1, 1, 1)      two hosts, two processes each, one device a process
-    hosts=("a", "b"),           devices=(2, 2)            two hosts, one process each, two devices a process
+    hosts=("a", "a", "b", "b"), devices=(1, 1, 1, 1)      two hosts, two processes each, one device per process
+    hosts=("a", "b"),           devices=(2, 2)            two hosts, one process each, two devices per process
     ```
 
     Args:

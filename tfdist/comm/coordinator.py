@@ -96,7 +96,7 @@ class Coordinator:
     def request(self, text: str) -> None:
         """Has all ranks call `serve` once. The others need not expect it: they do so in their next barrier, or when they exit."""
         if self._is_closed:
-            raise RankMismatchError("This needs the other ranks, and the job has ended or failed.", request=text)
+            raise RankMismatchError("This call needs the other ranks, but the job has ended or failed.", request=text)
         self._exchange(text, is_request=True)
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:

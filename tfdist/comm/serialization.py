@@ -102,14 +102,14 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
         if value is None or type(value) in (bool, float, str) or (type(value) is int and value.bit_length() < 64):
             return value
         if depth > MAX_DEPTH:
-            raise UnsupportedError("A value that contains itself or is nested so deeply cannot be sent.", depth=depth)
+            raise UnsupportedError("A value that contains itself or is nested too deeply cannot be sent.", depth=depth)
         tag, parts = split(value)
         return [tag, *[encode(part, depth + 1) for part in parts]]
 
     text = json.dumps(encode(value, 0), separators=(",", ":")).encode()
     size = _LENGTH.size + len(text) + sum(map(len, buffers))
     if len(text) > MAX_JSON_BYTES or size > MAX_BYTES:
-        message = f"A value that is sent may have {MAX_BYTES} bytes, {MAX_JSON_BYTES} of them outside of arrays."
+        message = f"A value sent to another rank is limited to {MAX_BYTES} bytes, {MAX_JSON_BYTES} of them outside of arrays."
         raise UnsupportedError(message, size=size, outside_of_arrays=len(text))
     return b"".join([_LENGTH.pack(len(text)), text, *buffers])
 

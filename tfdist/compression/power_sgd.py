@@ -20,7 +20,7 @@ class PowerSGD:
     each rank   e = M - P P' M
     ```
 
-    Two all-reduces of together r (n + m) numbers replace one of n m. Vectors and small matrices are sent whole with the first.
+    Two all-reduces of r (n + m) values in total replace one of n m. Vectors and small matrices are sent whole with the first.
     A convolution kernel is a matrix with a column for each filter.
 
     Args:
@@ -48,7 +48,7 @@ class PowerSGD:
     min_ratio: float = 2.0
 
     def __post_init__(self) -> None:
-        check_number("rank", self.rank, lambda r: r >= 1 and r == int(r), "a number of directions, 1 or more")
+        check_number("rank", self.rank, lambda r: r >= 1 and r == int(r), "an integer of 1 or more")
         check_number("start_step", self.start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")
         check_number("min_ratio", self.min_ratio, lambda ratio: ratio >= 1, "a number of 1 or more")
 

@@ -68,7 +68,9 @@ class Corrector:
                         return conversion(Value(tensor, unknown("it follows a branch")))
                     if analysis.keeps_statistics_local or not analysis.has_used_statistics:
                         break
-                    self.replica.warn("it normalizes samples by statistics of the batch, which each replica takes from its own")
+                    self.replica.warn(
+                        "it normalizes samples by statistics of the batch, which each replica computes from its own shard"
+                    )
                     analysis.keeps_statistics_local = True
                     analysis.forget_rebuilt()
         raise UnsupportedStepError(
@@ -168,7 +170,7 @@ class Corrector:
             if value.dependence.form not in (Form.SHARED, Form.SAMPLES, Form.PARTIAL):
                 value = self._analysis.exact(value)
             if value.dependence.form is Form.SAMPLES and target.shape.rank is None and is_scaled:
-                self.replica.warn("the shape of its loss is not known, which is taken for one value for each sample")
+                self.replica.warn("the shape of its loss is unknown, so one value per sample is assumed")
             is_rebuilt = value.tensor is not target
             value = Value(value.tensor, self.conversions.settle(value.dependence.as_term(), is_loss=is_scaled))
             if is_scaled:
@@ -200,7 +202,7 @@ class Corrector:
     def _gradient(self, value: Value, *, is_reduced: bool) -> tf.Tensor:
         dependence, degree = value.dependence, self.conversions.step_degree
         if dependence.is_constant and not dependence.is_zero and tf.executing_eagerly():
-            self.replica.warn("its gradients were changed outside of TensorFlow, by each replica for itself")
+            self.replica.warn("its gradients were changed outside of TensorFlow, separately on each replica")
         if dependence.form is Form.SAMPLES:
             return (
                 value.tensor if is_reduced else self.conversions.rescale(Value(value.tensor, dependence.as_term()), degree).tensor

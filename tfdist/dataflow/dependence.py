@@ -17,7 +17,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 
-OVERRIDE = 'give the strategy loss_reduction="mean" or "sum"'
+OVERRIDE = 'pass loss_reduction="mean" or "sum" to the strategy'
 """The remedy that the errors and warnings of the analysis name."""
 
 

@@ -56,7 +56,9 @@ class Propagation:
         if any(each.form in (Form.SAMPLES, Form.SIZE) for each in given):
             return self._along_batch(operation, inputs, value, index)
         if operation.type == "Sum" and given[0].is_random and self._analysis.sources.has_read_sizes():
-            return Value(value.tensor, unknown("it sums what is made of random numbers, whose count may be the local batch size"))
+            return Value(
+                value.tensor, unknown("it sums values derived from random numbers, whose count may be the local batch size")
+            )
         is_partial = any(each.form is Form.PARTIAL for each in given)
         return Value(value.tensor, value.dependence.but(form=Form.PARTIAL)) if is_partial else value
 
@@ -164,7 +166,7 @@ class Propagation:
             is_certain |= bool(shape.rank) and [axis for axis, length in enumerate(shape) if length is None] == [flow.axis]
             return Value(value.tensor, result.but(form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular))
         if flow.effect is Effect.UNKNOWN:
-            return Value(value.tensor, unknown(f"it is not known what {operation.type} makes of the samples of a batch"))
+            return Value(value.tensor, unknown(f"the effect of {operation.type} on the samples of a batch is unknown"))
         if flow.effect in _FORMS:
             is_bookkeeping = not value.tensor.dtype.is_floating and any(scope in operation.name for scope in _LAYOUTS)
             return Value(value.tensor, Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]))
@@ -188,7 +190,7 @@ class Propagation:
             return
         raise UnsupportedStepError(
             "The step compares samples of a batch with each other, and each replica sees only its own. Compare them in a "
-            "keras.losses.Loss, which is given the global batch, or first collect them with "
+            "keras.losses.Loss, which receives the global batch, or first collect them with "
             f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}.",
             operation=operation.type,
             name=operation.name,

@@ -67,7 +67,7 @@ def coordinate_checkpoint_saving(control: ControlPlane) -> None:
     patch_checkpoint_saving()
 
 
-@patch("`tf.train.Checkpoint` writes on all ranks; in a shared folder, each would move the others' unfinished files.")
+@patch("`tf.train.Checkpoint` writes on all ranks; in a shared directory, each would move the others' unfinished files.")
 def patch_checkpoint_saving(patch: Patch) -> None:
     """Saves checkpoints atomically, also those of `CheckpointManager`; to a URL, only rank 0 writes."""
     save = checkpoint.TrackableSaver.save

@@ -85,7 +85,7 @@ def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None
     names = sorted({type(each).__name__ for each in others if vars(each).keys() - _BASE_ATTRIBUTES})
     if names:
         warnings.warn(
-            f"These callbacks have attributes that a checkpoint does not hold: {', '.join(names)}. Give them `get_state()`, which "
+            f"These callbacks have attributes that a checkpoint does not hold: {', '.join(names)}. Define `get_state()`, which "
             "returns a dictionary of plain values, and `set_state(state)`.",
             stacklevel=2,
         )

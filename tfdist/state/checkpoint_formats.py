@@ -33,7 +33,7 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
     about = checkpoint.about
     if about.get("format") not in READABLE_FORMATS:
         raise CheckpointError(
-            f"These checkpoints are of another version of tfdist; this one reads formats {READABLE_FORMATS[0]} to {FORMAT}.",
+            f"These checkpoints are from another version of tfdist; this one reads formats {READABLE_FORMATS[0]} to {FORMAT}.",
             directory=str(directory),
             format=about.get("format"),
         )
@@ -48,14 +48,14 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
     if saved != own:
         differences = (f"{first} in the file, {second} here" for first, second in zip(saved, own, strict=False) if first != second)
         raise CheckpointError(
-            "These checkpoints are of another model or optimizer; use another folder, or remove them.",
+            "These checkpoints are from another model or optimizer; use another directory, or remove them.",
             directory=str(directory),
             difference=next(differences, f"{len(saved)} variables in the file, {len(own)} here"),
         )
     if is_current:
         return checkpoint
     if extra_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
-        _log.warning("%s is of tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
+        _log.warning("%s is from tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
     return _upgrade_arrays(checkpoint, model)
 
 

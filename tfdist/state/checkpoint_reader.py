@@ -103,7 +103,7 @@ def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | No
             if group.rank == 0:
                 _log.warning("%s/%s is damaged, so the previous one is used. %s", storage.location, name, error)
     if names:
-        message = "All checkpoints are damaged, and none is overwritten; use another folder to start over."
+        message = "All checkpoints are damaged, and will not be overwritten; use another directory to start over."
         raise CheckpointError(message, directory=str(storage.location), damaged=names)
     return None
 

@@ -132,7 +132,7 @@ class CheckpointWriter:
     def _probe(self, about: About) -> list[bool]:
         """For each rank, whether it sees a file that rank 0 writes, and can write one next to it."""
         group, chief = self._group, about["id"].partition("-")[0]
-        known = all_gather_json(group, self._is_shared.get(chief), "probe the checkpoint folder")
+        known = all_gather_json(group, self._is_shared.get(chief), "probe the checkpoint directory")
         if None not in known:
             return list(map(bool, known))
         first, own = (f".{file_name(about)}.{about['id']}.{rank}.tmp" for rank in (0, group.rank))
@@ -142,7 +142,7 @@ class CheckpointWriter:
                 if is_turn and (own == first or first in self._storage.sizes()):
                     self._storage.write(own, lambda file: file.write(b"probe"))
                     is_shared = True
-            found = all_gather_json(group, is_shared, "probe the checkpoint folder")
+            found = all_gather_json(group, is_shared, "probe the checkpoint directory")
         self._is_shared[chief] = is_shared
         if is_shared:
             with contextlib.suppress(StorageError):

@@ -28,7 +28,7 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
     seeds = coordinator.gather("begin fit: compare seeds", context.global_seed() or 0)
     if len(set(seeds)) > 1 and group.rank == 0:
         by_rank = ", ".join(f"{seed} on rank {rank}" for rank, seed in enumerate(seeds))
-        _log.warning("All ranks use rank 0's seed, to shuffle the data alike. Received: tf.random.set_seed of %s.", by_rank)
+        _log.warning("All ranks use rank 0's seed, to shuffle the data identically. Received: tf.random.set_seed of %s.", by_rank)
     set_seed_state(group.broadcast_bytes(own))
 
 

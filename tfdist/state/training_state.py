@@ -129,7 +129,7 @@ def load_variable(
     """Assigns this rank's part of a saved array to a variable."""
     placement, shape = placement_of(variable), checkpoint.shapes[name][saved_as is not REPLICATED :]
     if not variable.shape.is_compatible_with(shape):
-        message = "These checkpoints are of another model or optimizer; use another folder, or remove them."
+        message = "These checkpoints are from another model or optimizer; use another directory, or remove them."
         raise CheckpointError(message, variable=name_and_shape(variable), saved_shape=shape)
     span = range(math.prod(shape)) if placement is REPLICATED else placement.local_range(variable)
     convert = functools.partial(with_dtype, variable=variable)

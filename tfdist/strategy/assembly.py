@@ -65,7 +65,7 @@ class Options:
         for name in ("shard_optimizer", "shard_weights"):
             check_known(name, getattr(self, name), (True, False, "hosts"))
         if self.shard_optimizer and self.shard_weights and self.shard_optimizer != self.shard_weights:
-            message = "`shard_weights` shards the optimizer state over the same ranks: leave out `shard_optimizer`."
+            message = "`shard_weights` shards the optimizer state over the same ranks: omit `shard_optimizer`."
             raise InvalidArgumentError(message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights)
         check_known("elastic", self.elastic, (None, True, False))
         if self.sync is not None and not isinstance(self.sync, Sync):
@@ -73,7 +73,7 @@ class Options:
         if self.sync is not None:
             policy_for(self.sync)  # refuses one without a policy, also in one process
         if self.fusion_bytes < 0:
-            raise InvalidArgumentError("`fusion_bytes` must be 0 or more, since it is a size.", fusion_bytes=self.fusion_bytes)
+            raise InvalidArgumentError("`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes)
 
     def features(self, backend: Backend) -> Features:
         """What they are in the table of `tfdist.compatibility`."""

@@ -20,7 +20,7 @@ _TIMES = (1, 2000)
 def check_same_device_type(have_gpus: Sequence[int]) -> None:
     """Refuses a job in which only some ranks see GPUs."""
     if len(set(have_gpus)) > 1:
-        message = "Every rank must see GPUs, or none: check the driver, and that containers are given the GPUs."
+        message = "Every rank must see GPUs, or none: check the driver, and that containers have access to the GPUs."
         raise UnsupportedError(message, ranks_without_gpu=[rank for rank, has in enumerate(have_gpus) if not has])
 
 
@@ -29,8 +29,8 @@ def check_call(call: Call, element_spec: object, batch_size: int | None, topolog
     model, replicas = call.model, topology.num_replicas
     if is_horovod_optimizer(getattr(model, "optimizer", None)):
         raise UnsupportedError(
-            "Give `compile` the plain optimizer: the strategy all-reduces the gradients, and Horovod's DistributedOptimizer would "
-            "do so once more (Keras 2) or not at all (Keras 3).",
+            "Pass the plain optimizer to `compile`: the strategy all-reduces the gradients, and Horovod's DistributedOptimizer "
+            "would do so once more (Keras 2) or not at all (Keras 3).",
             optimizer=type(model.optimizer).__name__,
         )
     if replicas > 1:
@@ -76,5 +76,5 @@ def check_reduction(strategy: tf.distribute.Strategy) -> None:
     received = [each for total in reduction() for each in strategy.experimental_local_results(total)]
     for rows in (np.reshape(each, [-1, len(_KNOWN)]) for each in received):
         if not (rows == expected).all():
-            message = f"A known gradient must come out of the all-reduce as {expected}: the backend is faulty in {strategy}."
+            message = f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
             raise RankMismatchError(message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank)

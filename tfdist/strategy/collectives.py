@@ -95,4 +95,4 @@ def describe_path(devices: Devices, backend: str, algorithm: str, on_host: list[
     if reason:
         return True, f"{start}gradients pass through host memory, since {reason}."
     rest = f"; through host memory: {', '.join(on_host)}" if on_host else ""
-    return False, f"{start}gradients stay on the devices, and travel by {path.between_ranks.value} ({library}){rest}."
+    return False, f"{start}gradients stay on the devices, and are reduced by {path.between_ranks.value} ({library}){rest}."

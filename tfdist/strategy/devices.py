@@ -27,7 +27,12 @@ from tfdist.strategy.gradient_path import choose_path, GradientPath
 
 _log = logging.getLogger(__name__)
 _LEADER = "/job:worker/replica:0/task:0"
-_OBSTACLES = ("", "`devices` mixes CPUs and GPUs", "NCCL refuses logical GPUs of one card", "NCCL refuses a GPU of two processes")
+_OBSTACLES = (
+    "",
+    "`devices` mixes CPUs and GPUs",
+    "NCCL does not support logical GPUs of one card",
+    "NCCL does not support a GPU shared by two processes",
+)
 _claimed: dict[tuple[str, ...] | None, list[str]] = {}
 """What `devices` became when the GPUs of other processes were hidden, which happens once in a process, and renumbers the rest."""
 
@@ -61,8 +66,8 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
     check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
     if not tf.config.list_physical_devices("GPU") and expects_gpus(os.environ):
         _log.warning(
-            "THIS HOST HAS GPUS, BUT TENSORFLOW FINDS NONE, so rank %d trains on the CPU. Install 'tfdist[gpu]', and run "
-            "`tfdist check`; or set CUDA_VISIBLE_DEVICES=-1 if the CPU is meant.",
+            "THIS HOST HAS GPUS, BUT TENSORFLOW FINDS NONE, so rank %d trains on the CPU. Install 'tfdist[gpu]', and run `tfdist "
+            "check`; or set CUDA_VISIBLE_DEVICES=-1 to use the CPU on purpose.",
             control.rank,
         )
     is_connected = context.context()._collective_ops_server_def is not None

@@ -14,18 +14,18 @@ from tfdist.strategy.hierarchical import HierarchicalStrategy
 def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     """Distributes all Keras models that the program creates from here on.
 
-    Write it above the line that creates the model, and above the dataset. No scope is needed, and nothing else changes: `fit`,
-    `evaluate` and `predict` print on rank 0 only, unless they are told otherwise.
+    Call it before creating the model and the dataset. No scope is needed, and nothing else changes: `fit`,
+    `evaluate` and `predict` print on rank 0 only, unless you pass `verbose`.
 
-    The same call again, as when a cell of a notebook is run twice, returns the same strategy. To return to single-process
+    Repeating the call, as when a notebook cell is run twice, returns the same strategy. To return to single-process
     training, call `tf.distribute.experimental_set_strategy(None)`. Like all strategy state, it applies to the calling thread.
 
     Args:
         *args: The arguments of `HierarchicalStrategy`.
-        **kwargs: The same.
+        **kwargs: Its keyword arguments.
 
     Returns:
-        The strategy, which knows the `rank` and the `size`.
+        The `HierarchicalStrategy`.
 
     Raises:
         RuntimeError: If it is called inside the scope of another strategy.

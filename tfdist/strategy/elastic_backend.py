@@ -27,7 +27,7 @@ def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
         hvd = importlib.import_module("horovod.tensorflow")
         return bool(hvd.nccl_built() and hvd.gloo_built())  # only its Gloo controller can start again
     except Exception as error:  # a build for another TensorFlow fails in many ways
-        _log.info("Horovod does not load: %r", error)
+        _log.info("Horovod failed to load: %r", error)
         return False
 
 

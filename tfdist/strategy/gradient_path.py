@@ -54,9 +54,9 @@ def choose_path(
     if backend.name == "horovod":
         reason = "Horovod was built without NCCL; build it with HOROVOD_GPU_OPERATIONS=NCCL, or use another launcher"
     elif backend.is_elastic:
-        reason = "the job is elastic, and then only Horovod has NCCL: install it on all hosts, and pass communicator='horovod'"
+        reason = "the job is elastic, so NCCL requires Horovod: install it on all hosts, and pass communicator='horovod'"
     elif not can_connect:
-        reason = "TensorFlow had started; create the strategy before any tensor, dataset or model"
+        reason = "TensorFlow was already initialized; create the strategy before any tensor, dataset or model"
     else:
         return GradientPath(Library.TENSORFLOW, is_local, connects=True)
     return GradientPath(Library.HOST, is_local, reason=reason)

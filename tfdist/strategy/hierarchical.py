@@ -36,35 +36,35 @@ DistributedDataset: TypeAlias = tf.distribute.DistributedDataset
 
 
 class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
-    """Trains a Keras model on all devices of all processes of a job, each with a shard of every batch.
+    """Data-parallel training of a Keras model on all devices of all processes, each with a shard of every batch.
 
     ```
     gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's samples ) )
     ```
 
-    Weights after a step are those that one process would have after the same global batch. The batch size given to a dataset, or
-    to `fit`, is the global one; it is divided among the replicas, as evenly as it can be, and each sample has the same weight.
+    Weights after a step are those that one process would have after the same global batch. The batch size passed to a dataset, or
+    to `fit`, is the global one; it is divided among the replicas as evenly as possible, and each sample has the same weight.
 
     Args:
         devices: This process's devices, such as `["GPU:0", "GPU:1"]`. Defaults to its share of the host's GPUs, or, without
             GPUs, all logical CPUs.
         communicator: The backend: "local", "horovod", "mpi", "tcp", "auto" to follow the launcher, or a `ClusterResolver`.
             Defaults to `"auto"`.
-        fusion_bytes: Gradients are sent together up to this size, in bytes, or an eighth of all; 0 sends each alone. Defaults to
-            16 MiB; where Horovod runs on the CPUs of one host, to its own 128 MiB.
+        fusion_bytes: The gradient bucket size in bytes, capped at an eighth of all gradients; 0 disables fusion. Defaults to
+            16 MiB, or to Horovod's 128 MiB when it runs on the CPUs of one host.
         compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
-            with custom settings, or not at all. Defaults to `None`.
-        algorithm: The all-reduce: "engine" is the backend's own; over MPI also "ring", "halving_doubling", "binary_blocks",
-            "hierarchical", "hierarchical_master", "hybrid"; "auto" is the fastest by prediction. Defaults to `"auto"`.
+            with custom settings, or `None`. Defaults to `None`.
+        algorithm: The all-reduce: "engine" is the backend's own; over MPI or TCP also "ring", "halving_doubling", "binary_blocks",
+            "hierarchical", "hierarchical_master", "hybrid"; "auto" picks the fastest by a cost model. Defaults to `"auto"`.
         pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline spans; `True` for 1. Defaults
             to `False`: each device is a replica.
-        check_input: What ranks compare of the data that they read: "auto" the start of each sample, "every" all of it, "first"
+        check_input: How much of their input ranks compare: "auto" the start of each sample, "every" all of it, "first"
             the first batch only, "off" nothing. Defaults to `"auto"`.
         sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults to `None`.
-        elastic: Whether `fit` continues after a rank is lost. Defaults to what `tfdist run --min-np` says.
+        elastic: Whether `fit` continues after a rank is lost. Enabled by default under `tfdist run --min-np`.
         shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its optimizer state; "hosts" for one
             rank of each host. Defaults to `False`.
-        loss_reduction: What the loss of a custom `train_step` is to a replica's samples. "auto" finds that out from what the step
+        loss_reduction: How a custom `train_step` reduces its loss over a replica's samples. "auto" infers it from what the step
             computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
             adds them up; both turn that analysis off. Defaults to `"auto"`.
         shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer state (ZeRO stage 3, FSDP);
@@ -141,7 +141,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def verbose(self) -> int:
-        """What to give to `fit(verbose=)`: 1 on rank 0, else 0."""
+        """The value to pass as `fit(verbose=)`: 1 on rank 0, else 0."""
         return int(self.is_chief)
 
     @property
@@ -171,7 +171,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @contextlib.contextmanager
     def chief_first(self) -> Iterator[None]:
-        """Lets rank 0 do something before all others, then one rank of each other host, such as to download and unpack data.
+        """Runs a block, such as a download, on rank 0 first, then on one rank of each other host, then on the rest.
 
         No rank sees partial results, whether hosts share a disk or not. Call it on all ranks, and skip work that is already done.
         Processes that join an elastic job later do not wait for each other.
@@ -189,7 +189,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             self._coordinator.barrier("take turns in chief_first")
 
     def broadcast(self, model: keras.Model, *optimizers: keras.optimizers.Optimizer) -> None:
-        """Gives every rank the weights, and the optimizers' states, that rank 0 has now.
+        """Broadcasts rank 0's current weights and optimizer state to all ranks.
 
         Call it on all ranks before a custom training loop, after rank 0 alone has loaded a checkpoint; `fit` does so by itself.
 
@@ -255,7 +255,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return super().gather(value, axis)
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
-        """Says, for each transformation of a dataset, whether each rank applies it to all samples or only to its own.
+        """Reports, for each transformation of a dataset, whether each rank applies it to all samples or only to its own.
 
         Example:
             >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))

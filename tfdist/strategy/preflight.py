@@ -75,8 +75,8 @@ class Preflight:
             return
         if dataset is not None and unseeded_shuffle(dataset):
             raise UnsupportedError(
-                "All ranks must shuffle alike, but this dataset was shuffled without a seed before the strategy was created. "
-                "Create the strategy first, or use shuffle(..., seed=1).",
+                "All ranks must shuffle identically, but this dataset was shuffled without a seed before the strategy was "
+                "created. Create the strategy first, or use shuffle(..., seed=1).",
                 seed=None,
             )
         if call is not None:

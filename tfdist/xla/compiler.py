@@ -46,8 +46,8 @@ def run_compiled(
     unsupported = {op.type: op.name for op in placed.unsupported()}
     if unsupported and jit is True:
         raise CompilationError(
-            "XLA cannot compile some operations of the step. Move strings and Python functions into the dataset, give loops "
-            "`maximum_iterations`, or compile the model with jit_compile=False.",
+            "XLA cannot compile some operations of the step. Move strings and Python functions into the dataset, set "
+            "`maximum_iterations` on loops, or compile the model with jit_compile=False.",
             operations=unsupported,
         )
     if unsupported:

@@ -109,10 +109,10 @@ def test_a_connection_is_encrypted_and_notices_replay_and_silence(monkeypatch):
             near.sendall(sender._outgoing)
             wait_for(lambda: list(receiver.poll()) == [b"a message"])
             near.sendall(sender._outgoing)
-            with pytest.raises(CommunicationError, match="repeated"):
+            with pytest.raises(CommunicationError, match="replayed"):
                 wait_for(lambda: list(receiver.poll()))
             monkeypatch.setattr(connections, "_SILENCE_S", 0)
-            with pytest.raises(CommunicationError, match="silent"):
+            with pytest.raises(CommunicationError, match="not responding"):
                 list(receiver.poll())
 
 

@@ -94,7 +94,7 @@ def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
         tf.zeros([2])
     strategy = device_strategy()
-    assert "host memory, since TensorFlow had started" in strategy.gradient_path
+    assert "host memory, since TensorFlow was already initialized" in strategy.gradient_path
     assert float(strategy.reduce("SUM", strategy.run(lambda: tf.ones([])), None)) == 2
 
 

@@ -17,7 +17,7 @@ def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
     """The variable of the learning rate; refuses a schedule, which only the optimizer advances."""
     if not has_rate_variable(optimizer):
         raise UnsupportedError(
-            "A callback can scale only a learning rate that is a number, not a schedule. Give the optimizer a float, and express "
+            "A callback can scale only a learning rate that is a number, not a schedule. Pass the optimizer a float, and express "
             "the schedule as a callback, such as CosineAnnealing.",
             learning_rate=None if _rate(optimizer) is None else type(_rate(optimizer)).__name__,
             optimizer=type(innermost(optimizer)).__name__,

@@ -54,7 +54,7 @@ def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
     known = _unsharded_ids(optimizer) | {id(slot) for slot, _ in slots_of(optimizer)}
     others = [variable_path(each) for each in optimizer_variables(optimizer) if each.shape.rank and id(each) not in known]
     if others:
-        message = "`shard_optimizer` must know the variable of all optimizer state: create it by `add_variable_from_reference`."
+        message = "`shard_optimizer` cannot match optimizer state to its weight: create it with `add_variable_from_reference`."
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=others[0])
 
 
@@ -111,8 +111,8 @@ def check_resettable(optimizer: keras.optimizers.Optimizer) -> None:
         has_schedule = callable(getattr(inner, "_learning_rate", None))
         if has_schedule or (KERAS_3 and inner.use_ema):
             raise UnsupportedError(
-                "Resetting all moments also resets the step counter, which a LearningRateSchedule and `use_ema` depend on: give "
-                "the schedule as a callback and leave out `use_ema`, or reset only some `slots`.",
+                "Resetting all moments also resets the step counter, which a LearningRateSchedule and `use_ema` depend on: "
+                "express the schedule as a callback and omit `use_ema`, or reset only some `slots`.",
                 optimizer=type(inner).__name__,
                 **({"has_schedule": True} if has_schedule else {"use_ema": True}),
             )

@@ -17,9 +17,11 @@ from tfdist.errors import InvalidArgumentError
 
 def member(
     argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
-    peers: Annotated[str, typer.Option(help="All voting members, as a:7000,b:7000,c:7000; the same on each.")],
-    address: Annotated[str, typer.Option(help="This member's address; one outside --peers has no vote.")] = "",
-    min_ranks: Annotated[int, typer.Option("--min-np", min=0, help="Train while so many workers remain; 0: a majority.")] = 0,
+    peers: Annotated[str, typer.Option(help="All voting members, such as a:7000,b:7000,c:7000; the same on every host.")],
+    address: Annotated[
+        str, typer.Option(help="This member's host:port; it votes only if listed in --peers. Default: detected from --peers.")
+    ] = "",
+    min_ranks: Annotated[int, typer.Option("--min-np", min=0, help="Minimum number of workers; 0 means a majority.")] = 0,
 ) -> None:
     """Train with other machines that run the same command; any one of them may fail.
 

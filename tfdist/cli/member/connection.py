@@ -52,7 +52,7 @@ class Connection:
             self._incoming += part
             self._received_s = now_s
         if now_s - self._received_s > _SILENCE_S:
-            raise CommunicationError("The member is silent.")
+            raise CommunicationError("The member is not responding.")
         yield from filter(None, iter(self._next_message, None))
         if now_s - self._sent_s > _HEARTBEAT_S:
             self.send(b"")
@@ -63,7 +63,7 @@ class Connection:
     def _next_message(self) -> bytes | None:
         length = _LENGTH.unpack_from(self._incoming)[0] if len(self._incoming) >= _LENGTH.size else 0
         if length > MAX_BYTES:
-            raise CommunicationError(f"A member's message may have {MAX_BYTES} bytes.", length=length)
+            raise CommunicationError(f"A member's message must not exceed {MAX_BYTES} bytes.", length=length)
         if len(self._incoming) < (end := _LENGTH.size + length):
             return None
         encrypted = bytes(self._incoming[_LENGTH.size : end])
@@ -71,4 +71,4 @@ class Connection:
         try:
             return self._cipher.decrypt(next(self._received).to_bytes(12, "big"), encrypted, None)
         except InvalidTag as error:
-            raise CommunicationError("A member's message was changed or repeated on its way.") from error
+            raise CommunicationError("A member's message was modified or replayed in transit.") from error

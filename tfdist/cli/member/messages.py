@@ -43,7 +43,7 @@ def _field(name: str, value: object) -> object:
             return [(_command(call), _field("log_idx", index), _field("term", term)) for call, index, term in entries]
         case _, int(number) if name in _NUMBERS and 0 <= number < 2**63:
             return number
-    raise CommunicationError("Members send no such field.", field=reprlib.repr((name, value)))
+    raise CommunicationError("A member's message has an unknown field.", field=reprlib.repr((name, value)))
 
 
 def _command(call: object) -> bytes:

@@ -25,20 +25,26 @@ _LOG_LINES = 200
 
 
 def selftest(
-    processes: Annotated[int, typer.Option("-np", "-n", "--processes", min=0, help="Total processes; 0: one per slot of -H.")] = 0,
+    processes: Annotated[
+        int,
+        typer.Option(
+            "-np", "-n", "--processes", min=0, help="Number of processes; 0 means one per slot of -H, or one without hosts."
+        ),
+    ] = 0,
     hosts: Annotated[
-        list[str] | None, typer.Option("-H", "--hosts", help="Hosts, as a,b or a:2,b:2; they need ssh without a password.")
+        list[str] | None,
+        typer.Option("-H", "--hosts", help="Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: this host."),
     ] = None,
-    launcher: Annotated[str, typer.Option(help="auto, mpirun, horovodrun, tensorflow (needs nothing else) or none.")] = "auto",
-    interface: Annotated[str, typer.Option(help="The network interface between hosts, such as eth0.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="The port of sshd on the hosts.")] = 0,
-    only: Annotated[str, typer.Option(help=f"Some checks, separated by commas, out of {', '.join(CHECKS)}.")] = "",
-    report: Annotated[pathlib.Path, typer.Option(help="Where to write the report.")] = pathlib.Path("tfdist-selftest.json"),
-    timeout_s: Annotated[float, typer.Option(min=1, help="How long the whole test may take.")] = 900.0,
+    launcher: Annotated[str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")] = "auto",
+    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
+    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
+    only: Annotated[str, typer.Option(help=f"Comma-separated checks to run: {', '.join(CHECKS)}. Default: all.")] = "",
+    report: Annotated[pathlib.Path, typer.Option(help="Path of the JSON report.")] = pathlib.Path("tfdist-selftest.json"),
+    timeout_s: Annotated[float, typer.Option(min=1, help="Time limit for all checks, in seconds.")] = 900.0,
 ) -> None:
     """Compare each main feature with one process on your devices, and measure all-reduce bandwidth and scaling.
 
-    Exits with code 1 if a check fails. Attach the report to a bug.
+    Exits with code 1 if a check fails. Attach the report when you file a bug.
     """
     checks = [name.strip() for name in only.split(",") if name.strip()] or list(CHECKS)
     if unknown := sorted(set(checks) - set(CHECKS)):

@@ -74,9 +74,9 @@ def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
     for name in list(sides)[1:]:
         ratios = [alone / own for alone, own in zip(times_s["one device"][1:], times_s[name][1:], strict=True)]
         detail = f"{name}: efficiency {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        yield Result("scaling", "measured", f"{detail}, {_LAYERS} dense layers of {size[0]}, {size[1]} samples a replica")
+        yield Result("scaling", "measured", f"{detail}, {_LAYERS} dense layers of {size[0]}, {size[1]} samples per replica")
     if strategy.size > 1:
-        yield Result("scaling", "skipped", "MirroredStrategy runs in one process: leave out -np and -H to compare with it")
+        yield Result("scaling", "skipped", "MirroredStrategy runs in one process: omit -np and -H to compare with it")
 
 
 def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Callable[[], float]:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tfdist._compat.keras_version import keras
 
 _FILES = (".json", ".keras", ".h5")
-_KINDS = "A model is the name of one in keras.applications, a .keras file, or a .json file with sizes in bytes."
+_KINDS = "The model must be a name from keras.applications, a .keras file, or a .json file with sizes in bytes."
 
 
 def check_model(model: str) -> None:
@@ -38,7 +38,7 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
     try:
         sizes = json.loads(decode(pathlib.Path(model).read_bytes()))
         if not sizes or not isinstance(sizes, list):
-            raise InvalidArgumentError("it is no list" if sizes else "it is empty")
+            raise InvalidArgumentError("it is not a list" if sizes else "it is empty")
         for number, size in enumerate(sizes, 1):
             if isinstance(size, bool) or not 0 <= float(size) < 2**63:
                 raise InvalidArgumentError(f"size {number} is {size}")

@@ -25,12 +25,14 @@ def trace_layers(name: str, sequence_length: int | None = None, lora_rank: int |
         model = load_model(name)
         backbone = getattr(model, "backbone", model)
         if lora_rank and not hasattr(backbone, "enable_lora"):
-            raise InvalidArgumentError("--lora-rank needs a KerasHub model; files of others keep their layers' LoRA.", model=name)
+            raise InvalidArgumentError(
+                "--lora-rank needs a KerasHub model; other models store their LoRA settings in the file.", model=name
+            )
         if lora_rank:
             backbone.enable_lora(lora_rank)
         layers, remarks = layers_of(model, sequence_length)
     if hasattr(backbone, "enable_lora") and not lora_rank:
-        remarks.append("A KerasHub file does not record LoRA (give --lora-rank), nor single frozen layers of its backbone.")
+        remarks.append("A KerasHub file does not record LoRA (pass --lora-rank) or individually frozen layers of its backbone.")
     return layers, remarks
 
 
@@ -41,7 +43,7 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
         raise InvalidArgumentError("--memory needs a model with weights that was built from a `keras.Input`.", model=model.name)
     shapes = [tuple(each.shape) for each in model.inputs]
     if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
-        message = "Give --sequence-length if, and only if, a sample has a dimension of unknown size."
+        message = "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
         raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
     sizes = [size or sequence_length or 1 for each in (*model.inputs, *variables.values()) for size in each.shape]
     samples = shapes[0][0] or min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
@@ -70,7 +72,9 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
                 layers[-1].saved.extend([size] if size else [])
     read = {weight for layer in layers for weight in layer.weights}
     layers[-1].weights.extend(each for each in weights.values() if each not in read)
-    return layers, [f"Activations are too low: {unknown} tensors of loops or of dynamic shape are left out."] if unknown else []
+    return layers, [
+        f"Activation memory is underestimated: {unknown} tensors of loops or of dynamic shape are left out."
+    ] if unknown else []
 
 
 def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None) -> int:

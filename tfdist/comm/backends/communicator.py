@@ -103,7 +103,9 @@ def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
             control.connect([mesh.rank])  # closes its connections
             return "horovod" if votes.all() else "tcp"
     except Exception as error:
-        raise _launch_error(launch, f"the backend does not start ({type(error).__name__}: {error}).", communicator="tcp") from error
+        raise _launch_error(
+            launch, f"the backend failed to start ({type(error).__name__}: {error}).", communicator="tcp"
+        ) from error
     try:
         return mesh.ask(BACKEND_QUESTION) if votes_horovod else "tcp"
     except ConnectionError:  # the job has ended, which its next question reports
@@ -122,5 +124,5 @@ def _connect(backend: str, launch: Launch | None, *, is_elastic: bool = False) -
         return Communicator(*(module.connect_elastic if is_elastic else module.connect)(launch))
     except Exception as error:
         remedy = f" To install it: `{entry.install}`." if entry.install else ""
-        problem = f"the backend does not start ({type(error).__name__}: {error}).{remedy}"
+        problem = f"the backend failed to start ({type(error).__name__}: {error}).{remedy}"
         raise _launch_error(launch, problem, communicator=backend) from error

@@ -19,8 +19,8 @@ def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
     if any(left[rank] and not text.endswith("ended") for rank, text in enumerate(texts)):
         return RankMismatchError("A rank has failed, and the others cannot continue without it.", ranks="; ".join(gone + present))
     return RankMismatchError(
-        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the same data and epochs, and give "
-        "callbacks that stop training, such as EarlyStopping, to all ranks.",
+        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the same data and epochs, and "
+        "pass callbacks that stop training, such as EarlyStopping, on all ranks.",
         ranks="; ".join(gone + present),
     )
 

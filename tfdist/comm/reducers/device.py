@@ -16,7 +16,7 @@ class DeviceReducer(BucketReducer):
     Args:
         backend: Connects the first devices of the ranks.
         local: Adds a rank's copies before that, where `everyone` cannot be used.
-        everyone: All devices of all ranks; None under Horovod, which knows one device a process.
+        everyone: All devices of all ranks; None under Horovod, which knows one device per process.
     """
 
     def __init__(self, backend: Backend, local: LocalDevices, everyone: CollectiveGroup | None) -> None:

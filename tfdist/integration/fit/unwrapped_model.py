@@ -21,7 +21,7 @@ def check_distributed(model: keras.Model) -> None:
     raise LaunchError(
         f"{launch} started {launch.size} processes, and each would train a {type(model).__name__} of its own: it was created "
         "outside of a multi-worker strategy. Call `tfdist.distribute()` before creating the model, or create and compile it in "
-        "the scope of a HierarchicalStrategy; to train alone on purpose, in that of HierarchicalStrategy(communicator='local').",
+        "the scope of a HierarchicalStrategy; to train independently, use HierarchicalStrategy(communicator='local').",
         model=model.name,
     )
 

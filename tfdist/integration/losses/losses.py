@@ -101,7 +101,7 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 
 def _can_count(current: Corrector) -> bool:
     if not (can := current.replica.can_communicate()):
-        current.replica.warn("a loss is given what a mask has left, inside a branch, loop or nested tf.function")
+        current.replica.warn("a loss receives samples selected by a mask inside a branch, loop or nested tf.function")
     return can
 
 

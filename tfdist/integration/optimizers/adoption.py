@@ -30,7 +30,8 @@ def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
 def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
     if optimizer.built if KERAS_3 else getattr(optimizer, "_built", False):
         raise UnsupportedError(
-            "An optimizer that was built outside of the strategy's scope has its state there. Create a new one for this strategy.",
+            "This optimizer was built outside of the strategy's scope, so its state is not distributed. Create a new one for "
+            "this strategy.",
             optimizer=type(optimizer).__name__,
         )
     if KERAS_3:

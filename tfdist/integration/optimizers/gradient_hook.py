@@ -30,7 +30,7 @@ def hook_gradients(
     for inner in leaves(optimizer):
         if not hasattr(inner, _step_method()):
             raise UnsupportedError(
-                "A legacy optimizer cannot be given noise; use one of keras.optimizers.", optimizer=type(inner).__name__
+                "Gradient noise does not support a legacy optimizer; use one of keras.optimizers.", optimizer=type(inner).__name__
             )
         _hook(inner, noise, owner)
 

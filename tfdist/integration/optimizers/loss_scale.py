@@ -34,7 +34,7 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
         def scale_loss(self, loss: tf.Tensor) -> tf.Tensor:
             if not self.built and not tf.executing_eagerly() and current_call() is None:
                 raise UnsupportedStepError(
-                    "A step that is traced before the optimizer is built would keep the first loss scale for ever. Call the model "
+                    "A step that is traced before the optimizer is built would keep the first loss scale forever. Call the model "
                     "on a batch, then strategy.broadcast(model, optimizer), before the first step.",
                     optimizer=type(self).__name__,
                     built=False,

@@ -165,8 +165,8 @@ class LocalOptimizer(Optimizer):
         gradients, variables = zip(*grads_and_vars, strict=True)
         if self.use_ema and self.ema_overwrite_frequency:
             raise UnsupportedError(
-                f"With Keras 2, {type(self).__name__} cannot overwrite weights with their average. Pass None, with which `fit` "
-                "does so at its end.",
+                f"With Keras 2, {type(self).__name__} cannot overwrite weights with their average. Pass None: `fit` then "
+                "overwrites them when it ends.",
                 ema_overwrite_frequency=self.ema_overwrite_frequency,
             )
         self._backend_update_step(gradients, variables, None)

@@ -106,6 +106,6 @@ def _check_overwriting(optimizer: keras.optimizers.Optimizer) -> None:
     if is_wanted and not hasattr(optimizer, "_backend_maybe_overwrite_model_variables"):
         raise UnsupportedError(
             "Before version 3.16, Keras cannot overwrite weights with their average inside a strategy's step. Upgrade Keras, or "
-            "pass ema_overwrite_frequency=None, with which `fit` does so at its end.",
+            "pass ema_overwrite_frequency=None: `fit` then overwrites them when it ends.",
             ema_overwrite_frequency=optimizer.ema_overwrite_frequency,
         )

@@ -77,8 +77,8 @@ class ShardStore:
         """The whole value; any ranks may ask, for any variables."""
         if self.fit_thread not in (None, threading.current_thread()) and not in_replica():
             raise UsageError(
-                "During `fit`, another thread cannot read a sharded variable, as a generator or PyDataset does that calls the "
-                "model. Compute what it needs in a callback.",
+                "During `fit`, another thread cannot read a sharded variable, for example in a generator or PyDataset that calls "
+                "the model. Compute what it needs in a callback.",
                 variable=sharded.name,
                 thread=threading.current_thread().name,
             )

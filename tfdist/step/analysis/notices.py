@@ -18,8 +18,8 @@ class Notices:
     def warn(self, model: object | None, reason: str) -> None:
         if self._is_new(model, reason):
             _log.warning(
-                "The step of %s may differ from that of one process: %s. To say yourself whether the replicas' gradients are "
-                "averaged or summed, and end this warning, %s.",
+                "The step of %s may differ from that of one process: %s. To specify whether the replicas' gradients are averaged "
+                "or summed, and silence this warning, %s.",
                 "a custom training loop" if model is None else type(model).__name__,
                 reason,
                 OVERRIDE,

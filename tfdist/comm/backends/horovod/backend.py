@@ -94,8 +94,8 @@ class HorovodBackend(Backend):
             return self._hvd.global_process_set
         if not self.has_subgroups:
             raise InvalidArgumentError(
-                "Hierarchical all-reduce needs process sets, which Horovod enables only at its start. Make the strategy before "
-                "`hvd.init()`, or leave that call out.",
+                "Hierarchical all-reduce needs process sets, which Horovod enables only at initialization. Create the strategy "
+                "before `hvd.init()`, or remove that call.",
                 ranks=tuple(ranks),
             )
         if tuple(ranks) not in self._process_sets:
@@ -142,8 +142,8 @@ def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]
 
     if os.environ.get("HOROVOD_CONTROLLER") == "gloo" and not own_name_resolves():  # Gloo would crash with SIGSEGV
         raise LaunchError(
-            "Gloo finds other ranks by the address of the host's own name, which has none. Give it one: "
-            '`echo "127.0.1.1 $(hostname)" | sudo tee -a /etc/hosts`, or on several hosts its real address.',
+            'This host\'s name does not resolve to an address, which Gloo needs. Add one: `echo "127.0.1.1 $(hostname)" | sudo '
+            "tee -a /etc/hosts`, or on several hosts its real address.",
             host=os.uname().nodename,
         )
     local_size = int(os.environ.get("HOROVOD_LOCAL_SIZE", "1"))

@@ -76,7 +76,7 @@ class ElasticHorovod:
             self._connections = self._find_connections() - before
         except Exception as error:
             self._mesh.mark_broken()
-            raise ConnectionError(f"Horovod does not start: {error}") from error
+            raise ConnectionError(f"Horovod failed to start: {error}") from error
 
     def _find_connections(self) -> set[tuple[int, object, object]]:
         """The file descriptor and both endpoints of each connection to another rank, except those of the mesh."""

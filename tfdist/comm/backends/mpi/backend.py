@@ -81,8 +81,8 @@ def _import_mpi() -> ModuleType:
 def _warn_of_core_binding(rank: int) -> None:
     if rank == 0 and is_bound_to_one_core():
         _log.warning(
-            "mpirun binds each process to one core, which all of TensorFlow's threads must share. Start it with "
-            "`mpirun --bind-to none ...`, or by `tfdist run`."
+            "mpirun binds each process to one core, which all of TensorFlow's threads must share. Start it with `mpirun "
+            "--bind-to none ...`, or use `tfdist run`."
         )
 
 

@@ -42,7 +42,7 @@ class PlanRunner:
         """This rank's messages and their dependencies; `itemsize` is in bytes."""
         if plan.size != self._transport.size:
             raise InvalidArgumentError(
-                "The plan is for another number of ranks, and would hang.", plan_size=plan.size, ranks=self._transport.size
+                "The plan is for a different number of ranks, and would hang.", plan_size=plan.size, ranks=self._transport.size
             )
         # Short arrays are chunked too, so that sending and receiving overlap.
         quarter_bytes = plan.length * itemsize // (4 * plan.size)

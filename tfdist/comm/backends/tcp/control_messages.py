@@ -48,7 +48,7 @@ def receive_part(connection: socket.socket, buffer: bytearray, max_bytes: int = 
 def _missing_bytes(buffer: bytearray, max_bytes: int) -> int:
     length: int = _LENGTH.unpack_from(buffer)[0] if len(buffer) >= _LENGTH.size else 0
     if length > max_bytes:
-        raise CommunicationError(f"A control message may have {max_bytes} bytes.", length=length)
+        raise CommunicationError(f"A control message must not exceed {max_bytes} bytes.", length=length)
     return _LENGTH.size + length - len(buffer)
 
 

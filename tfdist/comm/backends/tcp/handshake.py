@@ -55,7 +55,7 @@ class ServerHandshake:
             return None
         transcript = self._received[:first] + self._nonce
         if not hmac.compare_digest(self._received[first:], _prove(self._key, b"1" + transcript)):
-            raise CommunicationError("The client has another key.")
+            raise CommunicationError("The client has a different key.")
         self._connection.sendall(_prove(self._key, b"2" + transcript))
         return hello
 
