@@ -25,12 +25,14 @@ class Residual(NamedTuple):
         if self.velocity is not None:
             velocity = tf.gather(self.velocity, indices)
             self.velocity.scatter_update(tf.IndexedSlices(tf.where(is_sent, zeros, velocity), indices))
+            _allow_dense_reads(self.velocity)
             if self.flushed is not None:
                 exact = kept + tf.cast(self.flushed, kept.dtype) * velocity
         sent = to_wire(tf.where(is_sent, exact, zeros), wire)
         error = exact - tf.cast(sent, exact.dtype)
         error = tf.where(tf.math.is_finite(error), error, zeros)  # values that are not finite leave no residual
         self.values.scatter_update(tf.IndexedSlices(tf.where(is_sent, error, kept), indices))
+        _allow_dense_reads(self.values)
         return sent
 
 
@@ -57,3 +59,10 @@ def subtract_at(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> 
     sizes = np.array(weights.shape, np.int64)  # `tf.unravel_index` has no GPU kernel
     coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
     weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
+    _allow_dense_reads(weights)
+
+
+def _allow_dense_reads(variable: tf.Variable) -> None:
+    """After a gather or scatter, TensorFlow would copy the whole variable for every later read."""
+    if tf.__internal__.get_enclosing_xla_context() is None:
+        tf.raw_ops.DisableCopyOnRead(resource=variable.handle)

@@ -18,5 +18,7 @@ def count_sketch(x: tf.Tensor) -> tf.Tensor:
     side = math.ceil(math.sqrt(length / _BUCKETS))
     # The legacy generator gives the same numbers with every version of NumPy, and so on all ranks.
     inner, outer = np.random.RandomState(0).choice(np.array([-1, 1], np.float32), (2, side, _BUCKETS))
-    padded = tf.concat([tf.reshape(tf.cast(x, tf.float32), [-1]), tf.zeros([side * side * _BUCKETS - length])], 0)
-    return tf.reduce_sum(tf.reduce_sum(tf.reshape(padded, [side, side, _BUCKETS]) * inner, 1) * outer, 0)
+    flat, whole = tf.reshape(tf.cast(x, tf.float32), [-1]), (length - 1) // inner.size * inner.size
+    last = tf.concat([flat[whole:], tf.zeros([whole + inner.size - length])], 0)  # padding all of it would copy it
+    sums = tf.concat([tf.reduce_sum(tf.reshape(part, [-1, *inner.shape]) * inner, 1) for part in (flat[:whole], last)], 0)
+    return tf.reduce_sum(sums * outer[: sums.shape[0]], 0)
