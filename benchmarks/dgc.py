@@ -1,6 +1,6 @@
 """What DGC costs in accuracy, alone and in examples/five_methods.py, and how much sooner that recipe is done at 100 Mbit/s.
 
-    sudo python benchmarks/dgc.py                                   all cases: about an hour on two cores
+    sudo python benchmarks/dgc.py                                   all cases: about two hours on two cores
     python benchmarks/dgc.py sgd flushed --tasks text --seeds 0
 
 Each run replaces its entry in the stored results as soon as it ends. Dense training does not depend on the number of ranks, so its
@@ -42,8 +42,14 @@ class Case(NamedTuple):
     rate: float = 0.03  # this and the next are for the training of examples/ablations.py
     epochs: int = 6
     mbit: int | None = None
+    width: int = 256
+    batch_size: int = 256
+    sparsity: float = 0.99  # this and the next are the recipe's
+    policy: str = "mixed_float16"
 
 
+# Each rank has a core. Twice the steps allow half the density. CPUs multiply bfloat16 as float32, but emulate float16.
+WIDE = Case("recipe", (1, 1), seeds=1, mbit=100, width=1024, batch_size=128, sparsity=0.995, policy="mixed_bfloat16")
 CASES = {
     "sgd": Case("sgd"),
     "flushed": Case("flushed"),
@@ -55,6 +61,9 @@ CASES = {
     "recipe-6": Case("recipe", (3, 3), seeds=1),
     "lars-timed": Case("lars", (2, 1), seeds=1, mbit=100),
     "recipe-timed": Case("recipe", (2, 1), seeds=1, mbit=100),
+    "lars-wide-timed": WIDE._replace(optimizer="lars"),
+    "recipe-wide-timed": WIDE,
+    "recipe-wide-3-timed": WIDE._replace(ranks=(2, 1)),
 }
 
 
@@ -118,25 +127,25 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
         "sgd": lambda: keras.optimizers.SGD(case.rate, momentum=0.9),
         "flushed": lambda: DGC(case.rate, rampup_steps=100, flush_momentum=True),
         "lars": lambda: five_methods.dense(task),
-        "recipe": lambda: five_methods.sparse(task),
+        "recipe": lambda: five_methods.sparse(task, case.sparsity),
     }[case.optimizer]()
-    keras.mixed_precision.set_global_policy("mixed_float16" if case.optimizer == "recipe" else "float32")
-    model = five_methods.network(train)
+    keras.mixed_precision.set_global_policy(case.policy if case.optimizer == "recipe" else "float32")
+    model = five_methods.network(train, case.width)
     model.compile(optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
     model.optimizer.build(model.trainable_variables)
     initial = [(variable, variable.numpy()) for variable in model.optimizer.variables]
     record = keras.callbacks.LambdaCallback(on_epoch_end=lambda _, logs: epochs.append((logs["val_accuracy"], time.perf_counter())))
     for seed in seeds:
         keras.utils.set_random_seed(seed)
-        model.set_weights(five_methods.network(train).get_weights())
+        model.set_weights(five_methods.network(train, case.width).get_weights())
         for variable, value in initial:
             variable.assign(value)
         epochs.clear()
         start_s, sent = time.perf_counter(), hosts.sent_bytes() if case.mbit else 0
         if case.optimizer in ("lars", "recipe"):
-            five_methods.fit(model, train, test, record, verbose=2)
+            five_methods.fit(model, train, test, record, batch_size=case.batch_size)
         else:
-            model.fit(*train, batch_size=256, epochs=case.epochs, verbose=0, callbacks=[CosineAnnealing(case.epochs)])
+            model.fit(*train, batch_size=case.batch_size, epochs=case.epochs, verbose=0, callbacks=[CosineAnnealing(case.epochs)])
             epochs.append((model.evaluate(*test, batch_size=1000, verbose=0)[1], time.perf_counter()))
         run = {"accuracy": [round(100 * accuracy, 2) for accuracy, _ in epochs]}
         if case.mbit:
@@ -155,19 +164,25 @@ def store(task: str, name: str, seed: int, run: dict) -> None:
         common.write("dgc", {"command": command, "runs": runs}, "one for each operation")
 
 
+def seconds_to(goal: float, run: dict) -> float:
+    return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.inf)
+
+
 def report(runs: dict) -> None:
     panels = {}
     for task, cases in runs.items():
         final = {name: [run["accuracy"][-1] for run in cases[name].values()] for name in CASES if name in cases}
         for name, found in final.items():
             print(f"{task:7} {name:18} {statistics.mean(found):.2f} +- {statistics.pstdev(found):.2f} %, {len(found)} seeds")
-            if CASES[name].mbit and "lars" in final:
-                goal, run = statistics.mean(final["lars"]) - 1, next(iter(cases[name].values()))
-                time_s = next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.nan)
-                panels.setdefault(f"{task}: {goal:.1f} %", {})[name.removesuffix("-timed")] = time_s
+            case, dense = CASES[name], name.replace("recipe", "lars")
+            if case.mbit and dense in final:
+                goal = statistics.mean(final[dense]) - 1
+                panel = panels.setdefault(f"{task}, width {case.width}, {sum(case.ranks)} ranks: {goal:.1f} %", {})
+                times_s = [seconds_to(goal, run) for run in cases[name].values()]
+                panel["dense LARS" if name == dense else "five methods"] = statistics.median(times_s)
     if panels:
         print("Seconds to the accuracy of dense LARS less one point:", panels)
-        common.draw_bars(STORED.with_suffix(".png"), "Time to accuracy: 3 ranks, two hosts, 100 Mbit/s", "seconds", panels)
+        common.draw_bars(STORED.with_suffix(".png"), "Time to accuracy: two hosts, 100 Mbit/s", "seconds", panels)
 
 
 if __name__ == "__main__":

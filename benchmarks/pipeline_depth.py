@@ -21,6 +21,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 from pipeline import Watch
+from step_profile import profile_fit
 
 from tfdist.pipeline import PipelineModel
 
@@ -102,7 +103,8 @@ def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bo
             models[schedule].fit(dataset, shuffle=False, verbose=0, callbacks=[watch])
             rates[schedule].append(round(len(x) / watch.epoch_s))
     ratio = statistics.median(rates["spectrain"]) / statistics.median(rates["gpipe"])
-    return {"stages": stages, "width": width, "batch": batch, "samples_per_s": rates, "ratio": round(ratio, 3)}
+    found = {"stages": stages, "width": width, "batch": batch, "samples_per_s": rates, "ratio": round(ratio, 3)}
+    return found | {"profile": {schedule: profile_fit(model, steps, dataset, epochs=4) for schedule, model in models.items()}}
 
 
 if __name__ == "__main__":

@@ -32,22 +32,23 @@ EPOCHS, SHOWN = 8, 10
 
 
 class Profile(keras.callbacks.Callback):
-    """Times each epoch, and profiles the last."""
+    """Times each epoch, and profiles one."""
 
-    def __init__(self, folder: str):
+    def __init__(self, folder: str, epoch: int = EPOCHS):
         super().__init__()
-        self.epochs_s, self._folder = [], folder
+        self.epochs_s, self.cpu_s, self._folder, self._epoch = [], [], folder, epoch
 
     def on_epoch_begin(self, epoch, logs=None):
         """Starts the clock."""
-        if epoch == EPOCHS:
+        if epoch == self._epoch:
             tf.profiler.experimental.start(self._folder)
-        self._start_s = time.perf_counter()
+        self._start_s, self._start_cpu_s = time.perf_counter(), time.process_time()
 
     def on_epoch_end(self, epoch, logs=None):
         """Stops it."""
         self.epochs_s.append(time.perf_counter() - self._start_s)
-        if epoch == EPOCHS:
+        self.cpu_s.append(time.process_time() - self._start_cpu_s)
+        if epoch == self._epoch:
             tf.profiler.experimental.stop()
             self.trace = xplane_pb2.XSpace.FromString(next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes())
 
@@ -72,15 +73,21 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
 def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
     model = build(name)
     model.compile(keras.optimizers.Adam(RATE), loss_function(), jit_compile=jit_compile)
+    return profile_fit(model, STEPS[name], *samples(name), BATCHES[name])
+
+
+def profile_fit(model: keras.Model, steps: int, *data: object, epochs: int = EPOCHS) -> dict[str, object]:
+    """Milliseconds a step: on the clock, of this process's CPU time, and by operation. An epoch of `data` has `steps`."""
     with tempfile.TemporaryDirectory() as folder:
-        recorded = Profile(folder)
-        model.fit(*samples(name), batch_size=BATCHES[name], epochs=EPOCHS + 1, shuffle=False, verbose=0, callbacks=[recorded])
-    _, *plain_ms, profiled_ms = (round(1000 * epoch_s / STEPS[name], 1) for epoch_s in recorded.epochs_s)
+        recorded = Profile(folder, epochs)
+        model.fit(*data, epochs=epochs + 1, shuffle=False, verbose=0, callbacks=[recorded])
+    _, *plain_ms, profiled_ms = (round(1000 * epoch_s / steps, 1) for epoch_s in recorded.epochs_s)
+    cpu_ms = round(1000 * statistics.median(recorded.cpu_s[1:-1]) / steps, 1)
     threads = {
-        thread: {operation: round(ms / STEPS[name], 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
+        thread: {operation: round(ms / steps, 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
         for thread, times in self_times_ms(recorded.trace).items()
     }
-    return {"step_ms": statistics.median(plain_ms), "profiled_step_ms": profiled_ms, **threads}
+    return {"step_ms": statistics.median(plain_ms), "cpu_ms": cpu_ms, "profiled_step_ms": profiled_ms, **threads}
 
 
 def main() -> None:
