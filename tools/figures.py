@@ -14,18 +14,18 @@ Rows = Iterator[list[str]]
 MODELS = {"mlp": "MLP", "transformer": "Transformer", "convnet": "Convnet"}
 ONE, FAST, SLOW = "one host", "two hosts, 10 Gbit/s", "two hosts, 1 Gbit/s"
 FIT_ROWS = {
-    "Throughput over Keras on JAX": (ONE, "jax", "tfdist-mpi"),
-    "Throughput over PyTorch DDP, one host": (ONE, "ddp", "tfdist-mpi"),
-    "Throughput over PyTorch DDP, 10 Gbit/s": (FAST, "ddp", "tfdist-mpi"),
-    "Throughput over PyTorch DDP, 1 Gbit/s": (SLOW, "ddp", "tfdist-mpi"),
-    "Throughput over Horovod, one host": (ONE, "horovod", "tfdist-mpi"),
-    "Throughput over Horovod, 10 Gbit/s": (FAST, "horovod", "tfdist-mpi"),
-    "Throughput over Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
-    "Throughput over Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
-    "Step time over the hand-written loop": (ONE, "tfdist-mpi", "by-hand"),
-    "Step time over the hand-written loop, both without XLA": (ONE, "tfdist-mpi-graph", "by-hand-graph"),
-    "Step time of a custom `train_step` over Keras's own": (ONE, "tfdist-mpi-custom", "tfdist-mpi"),
-    "Step time with XLA over without, 1 Gbit/s": (SLOW, "tfdist-mpi", "tfdist-mpi-graph"),
+    "Throughput vs. Keras on JAX": (ONE, "jax", "tfdist-mpi"),
+    "Throughput vs. PyTorch DDP, one host": (ONE, "ddp", "tfdist-mpi"),
+    "Throughput vs. PyTorch DDP, 10 Gbit/s": (FAST, "ddp", "tfdist-mpi"),
+    "Throughput vs. PyTorch DDP, 1 Gbit/s": (SLOW, "ddp", "tfdist-mpi"),
+    "Throughput vs. Horovod, one host": (ONE, "horovod", "tfdist-mpi"),
+    "Throughput vs. Horovod, 10 Gbit/s": (FAST, "horovod", "tfdist-mpi"),
+    "Throughput vs. Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
+    "Throughput vs. Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
+    "Step time vs. the hand-written loop": (ONE, "tfdist-mpi", "by-hand"),
+    "Step time vs. the hand-written loop, both without XLA": (ONE, "tfdist-mpi-graph", "by-hand-graph"),
+    "Step time of a custom `train_step` vs. Keras's own": (ONE, "tfdist-mpi-custom", "tfdist-mpi"),
+    "Step time with XLA vs. without, 1 Gbit/s": (SLOW, "tfdist-mpi", "tfdist-mpi-graph"),
 }
 """The layout of each row, and the sides whose times are its numerator and denominator."""
 
@@ -50,7 +50,7 @@ def fit(results: dict) -> Rows:
         yield [title, *(with_range([one / other for one, other in pairs]) for pairs in rounds)]
     for title, suffix in (("with XLA", ""), ("without XLA", "-graph")):
         ratios = [sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"] for sides in found[ONE]]
-        yield [f"Time to the first step over one process, {title} (one run)", *(f"{ratio:.2f}" for ratio in ratios)]
+        yield [f"Time to the first step vs. one process, {title} (one run)", *(f"{ratio:.2f}" for ratio in ratios)]
 
 
 def step_profile(results: dict) -> Rows:
@@ -178,7 +178,7 @@ def pipeline_depth(results: dict) -> Rows:
     for name, case in results["results"]["speed"].items():
         rates, where = case["samples_per_s"], "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
         ratios = [ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)]
-        yield [f"Throughput over GPipe, {case['stages']} {where}", "", with_range(ratios)]
+        yield [f"Throughput vs. GPipe, {case['stages']} {where}", "", with_range(ratios)]
 
 
 def device_backend(results: dict) -> Rows:
@@ -192,6 +192,7 @@ TABLES = {
     "docs/benchmarks.md": (
         fit,
         step_profile,
+        device_backend,
         allreduce,
         compression,
         checkpoint,
@@ -201,7 +202,6 @@ TABLES = {
         pipeline,
         pipeline_depth,
     ),
-    "docs/gpus.md": (device_backend,),
 }
 
 
