@@ -33,6 +33,8 @@ make_without_ensurepip() {
 if [ ! -x "$folder/bin/pip" ]; then
     if "$python" -c 'import ensurepip' 2> /dev/null; then "$python" -m venv "$folder"; else make_without_ensurepip; fi
 fi
+# pip would compile every module of TensorFlow, of which few are imported. Python caches those itself, unless it is told not to.
+[ -n "${PYTHONDONTWRITEBYTECODE:-}" ] || export PIP_COMPILE=0
 pip=("$folder/bin/python" -m pip --disable-pip-version-check)
 "${pip[@]}" install --quiet --upgrade pip 'setuptools>=77' wheel
 "${pip[@]}" install --quiet -e ".[$extras]"
