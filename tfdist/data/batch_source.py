@@ -45,6 +45,11 @@ class BatchSource(Protocol):
         """The format of the elements of `dataset`."""
 
     @property
+    def undecoded(self) -> tf.data.Dataset:
+        """The cheapest dataset that has the shuffles and caches of `dataset`."""
+        return self.dataset
+
+    @property
     def padding(self) -> Padding:
         """How to pad shards to the longest sample of all ranks; empty if they need none."""
         return ()

@@ -69,7 +69,7 @@ class JoinCallback(keras.callbacks.Callback):
     def _resume(self, position: TrainingPosition, validated: int) -> None:
         """Resumes at a position, with the data reshuffled as often as the job's."""
         self._call.epochs.resume_at(self.model, position)
-        replay_iterations(self._validation_data, validated)
+        replay_iterations(self._validation_data, validated)  # those of callbacks
 
     @functools.cached_property
     def _validation_data(self) -> object:

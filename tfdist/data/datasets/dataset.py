@@ -83,6 +83,7 @@ class RankDataset(input_lib.DistributedDataset):
         self._source, self._dataset, self._strategy = source, source.dataset, strategy
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
+        self.epochs_replayed, self.has_replayed_pass = 0, False  # by `fast_forward`: a worker may resume, and then join
 
     def skip(self, count: int) -> RankDataset:
         return RankDataset(self._source.skip(count), self._strategy)

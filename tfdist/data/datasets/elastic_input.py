@@ -153,6 +153,10 @@ class _MappedInput(_ElasticInput):
         self._pipeline.layout.assign(self._layout())
         return self._dataset
 
+    @property
+    def undecoded(self) -> tf.data.Dataset:
+        return in_order(self._pipeline.batches.dataset.with_options(self._given.whole.options()))
+
     def shards(self, element: tf.Tensor) -> Sequence[object]:
         (fingerprint, batch, layout), shards = element
         shards = shards if layout.numpy().tolist() == self._layout() else self._map_again(batch)

@@ -20,30 +20,23 @@ def count_iterators(patch: Patch) -> None:
 
     @functools.wraps(create)
     def create_and_count(self: tf.data.Dataset) -> tf.data.Iterator:
-        for each in sources(self):
-            if _is_seeded(each):
-                setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
+        for each in shuffles_of(self):
+            setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
         return create(self)
 
     patch.set(tf.data.Dataset, "__iter__", create_and_count)
 
 
-def _is_seeded(dataset: tf.data.Dataset) -> bool:
-    return hasattr(dataset, "_seed2") or hasattr(dataset, "tfdist_original")
+def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """The shuffles and random sources of a pipeline, the last first."""
+    return [each for each in sources(dataset) if hasattr(each, "_seed2") or hasattr(each, "tfdist_original")]
 
 
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
     """Does to the order what reading from a new iterator does: only then does a shuffle create the iterator of its input."""
-    for upstream in (each for shuffle in filter(_is_seeded, sources(dataset)) for each in shuffle._inputs()):
-        if any(map(_is_seeded, sources(upstream))) and not _is_cached(upstream, dataset):
-            with tf.device("CPU:0"):
-                iterator_ops.OwnedIterator(upstream)  # not counted
-
-
-def _is_cached(upstream: tf.data.Dataset, dataset: tf.data.Dataset) -> bool:
-    """Whether a cache keeps the first order of the nearest shuffle in `upstream`."""
-    nearest = next(filter(_is_seeded, sources(upstream)))
-    return any(each is nearest for cache in sources(dataset) if "Cache" in type(cache).__name__ for each in sources(cache))
+    for upstream in (each for shuffle in shuffles_of(dataset) for each in shuffle._inputs()):
+        if shuffles_of(upstream):
+            iterator_ops.OwnedIterator(upstream)  # not counted
 
 
 def iteration_count(dataset: object) -> int:
@@ -75,7 +68,10 @@ def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
 def first_unshuffled(dataset: tf.data.Dataset) -> object:
     """The first element of a copy without shuffles, so that reading it does not change the dataset's order."""
     graph = graph_of(dataset)
-    upstream = {node.name: node.input[0] for node in graph.node if node.op.startswith("ShuffleDataset")}
+    # The copy shares the dataset's caches, and could fill them in the wrong order.
+    caches_order = any("Cache" in type(each).__name__ and shuffles_of(each) for each in sources(dataset))
+    removed = ("ShuffleDataset", "CacheDataset") if caches_order else ("ShuffleDataset",)
+    upstream = {node.name: node.input[0] for node in graph.node if node.op.startswith(removed)}
     for node in graph.node:
         if node.op == "RandomDatasetV2":  # it would share the seed generator
             node.op = "RandomDataset"

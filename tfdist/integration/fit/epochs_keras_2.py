@@ -11,7 +11,9 @@ import tensorflow as tf
 from tfdist._compat.calls import record_epoch_iterator
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
+from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.integration.fit.inputs import with_local_shards
+from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 
@@ -22,6 +24,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     """Keras's data handler, which also reports its training position and resumes from one, like that of Keras 3."""
 
     _dataset: tf.data.Dataset
+    _has_unread = False
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         given = with_local_shards(kwargs, tf.distribute.get_strategy())
@@ -59,12 +62,15 @@ class Epochs(StepHooks, data_adapter.DataHandler):
                 self._adapter.on_epoch_end()
         if not self._adapter.should_recreate_iterator():
             self._dataset = self._dataset.skip((position.epoch - self._initial_epoch) * self._inferred_steps)
-            return
-        # Keras creates one more before that of the first epoch.
-        for _ in range(position.iterators - 1 - self.iterators_made(position.iterators - 1)):
-            iter(self._dataset)
+            position = position._replace(iterators=0)
+        elif position.iterators and not self.iterators_made(1):
+            iter(self._dataset)  # the one that Keras creates before that of the first epoch, and never reads
+            self._has_unread = True
+        fast_forward(self._dataset, running_fit(), position.epoch, position.iterators)
 
     def enumerate_epochs(self) -> Iterator[tuple[int, object]]:
+        if self._has_unread:
+            self._dataset = _SkipOneIterator(self)
         for epoch, iterator in super().enumerate_epochs():
             self.iterator = iterator
             yield epoch, iterator
@@ -74,6 +80,17 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
     def iterators_made(self, unknown: int = 0) -> int:
         return int(getattr(self._dataset, "iterators_made", unknown))
+
+
+class _SkipOneIterator:
+    """Replaces the dataset of a data handler until that asks for an iterator."""
+
+    def __init__(self, epochs: Epochs) -> None:
+        self._epochs, self._dataset = epochs, epochs._dataset
+
+    def __iter__(self) -> Iterator[object]:
+        self._epochs._dataset = self._dataset
+        return iter(())
 
 
 class DatasetAdapter(data_adapter.DatasetAdapter):

@@ -16,7 +16,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.data.batch_order import BatchOrder
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
-from tfdist.data.datasets.iteration_count import advance_nested_shuffles
+from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -33,7 +33,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         reread = getattr(given.get("x"), "tfdist_reread", None)
         self._distributed_dataset: tf.data.Dataset = for_elastic_steps(self._distributed_dataset, distribute_strategy, reread)
         self.iterator: object = None  # of the dataset, from the first step on
-        self._first = self._last = self._num_replayed = 0
+        self._first = self._last = 0
         self._start: TrainingPosition | None = None
         self._order, self._is_reading = BatchOrder(), False
         if getattr(self._distributed_dataset, "is_per_rank", False):
@@ -78,11 +78,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
                 self.data_adapter.py_dataset.on_epoch_end()
                 if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
                     self.data_adapter._epoch += 1
-        for _ in range(position.iterators - self.iterators_made(position.iterators)):
-            iter(self._distributed_dataset)
-            if self._num_replayed < epochs:  # Keras reads at most one an epoch
-                self._num_replayed += 1
-                advance_nested_shuffles(self._distributed_dataset._dataset)
+        fast_forward(self._distributed_dataset, running_fit(), position.epoch, position.iterators)
 
     def try_step(self, model: keras.Model) -> None:
         """Runs a step on the first batch, so that the next one is already traced."""
@@ -129,8 +125,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         """Whether Keras keeps its iterator when an epoch ends, as it does with `steps_per_epoch`."""
         return bool(self.steps_per_epoch) and self._current_iterator is not None
 
-    def iterators_made(self, unknown: int = 0) -> int:
-        return int(getattr(self._distributed_dataset, "iterators_made", unknown))
+    def iterators_made(self) -> int:
+        return int(getattr(self._distributed_dataset, "iterators_made", 0))
 
 
 @patch("`fit` has no hook for its epoch iterator, and builds a model by consuming a batch.")

@@ -1,0 +1,88 @@
+"""A resumed run and a joining worker read the data in the order of an uninterrupted run."""
+
+import os
+import pathlib
+import time
+
+import keras
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.callbacks.test_checkpoint_and_resume import Stop
+from tests.harness import Layout, on_ranks
+from tests.references import once
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.cluster.launch import JOINING
+from tfdist.data.datasets.iteration_count import first_unshuffled
+
+
+def shuffled(seed=1):
+    values = tf.range(12.0)[:, None] / 12
+    return tf.data.Dataset.from_tensor_slices((values, values**2)).shuffle(12, seed=seed).map(lambda x, y: (2 * x, y))
+
+
+def split(samples):
+    return samples.skip(4).cache(), samples.take(4).cache()
+
+
+DATA = {
+    "validation shuffled twice": lambda: (shuffled(), shuffled(2).shuffle(12, seed=3).take(4)),
+    "cached": lambda: (shuffled().cache(), shuffled(2).take(4).cache()),
+    "one shuffle for both": lambda: split(shuffled()),
+    "repeated, unknown length": lambda: (shuffled().repeat(2), shuffled(2).filter(lambda x, y: x[0] > 0).take(4)),
+}
+
+
+def train(name, *callbacks):
+    """The last validation loss and the weight, which depend on the order."""
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+    model.compile(keras.optimizers.SGD(0.2), "mse")
+    data, validation = (each.batch(2) for each in DATA[name]())
+    history = model.fit(data, validation_data=validation, epochs=4, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return history.history["val_loss"][-1], model.get_weights()[0].item()
+
+
+@pytest.mark.parametrize("name", DATA)
+def test_resuming_within_an_epoch(name, tmp_path):
+    with tfdist.HierarchicalStrategy().scope():
+        with pytest.raises(InterruptedError):
+            train(name, CheckpointAndResume(tmp_path, every_steps=2), Stop(2, 3))
+        assert train(name, CheckpointAndResume(tmp_path)) == train(name)
+
+
+def test_looking_at_a_batch_fills_no_cache():
+    seen, unseen = (tf.data.Dataset.range(8).shuffle(8, seed=1).cache().batch(9) for _ in range(2))
+    first_unshuffled(seen)
+    assert next(iter(seen)).numpy().tolist() == next(iter(unseen)).numpy().tolist()
+
+
+def check_join(name):
+    expected = once(f"join {name}", lambda: train(name))
+    strategy, may_join = tfdist.distribute(), pathlib.Path("join")
+    while JOINING in os.environ and not may_join.exists():
+        time.sleep(0.05)
+
+    def wait(epoch, logs):
+        while epoch == 2 and strategy.size == 1 and not strategy._coordinator.has_join_requests:
+            may_join.touch()
+            time.sleep(0.05)
+            strategy._coordinator.barrier("wait for a worker")
+
+    assert train(name, keras.callbacks.LambdaCallback(on_epoch_begin=wait)) == pytest.approx(expected, abs=1e-6)
+    assert strategy.size == 2
+
+
+needs_keras_3 = pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
+
+
+@needs_keras_3
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_joining_with_a_shuffle_before_a_cache():
+    check_join("cached")
+
+
+@needs_keras_3
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_joining_with_validation_data_that_is_shuffled_twice():
+    check_join("validation shuffled twice")

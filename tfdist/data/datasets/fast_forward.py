@@ -1,0 +1,81 @@
+"""Fast-forwards the data of a `fit` over the epochs that a resumed run, or a joining worker, has missed."""
+
+import itertools
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
+from tfdist.data.datasets.elastic_input import for_elastic_steps
+from tfdist.data.datasets.iteration_count import advance_nested_shuffles, catch_up, shuffles_of
+
+
+def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
+    """Repeats what Keras did to the training and validation data before `epoch`; in its order, since they may share a shuffle.
+
+    `iterators` is the number that it had created over the training `data`. An epoch reads only the first that it creates.
+    """
+    if not isinstance(data, RankDataset):
+        return
+    given, validation = call.arguments, _validation_data(data, call)
+    first, steps = given.get("initial_epoch") or 0, given.get("steps_per_epoch")
+    for each in range(first + data.epochs_replayed, epoch):
+        data.epochs_replayed += 1
+        count = (iterators - data.iterators_made) // (epoch - each)
+        if count > 0:
+            _replay_pass(data, steps and steps * (epoch - first))
+        for _ in range(count - 1):
+            iter(data)
+        if validation is not None and call.model._should_eval(each, given.get("validation_freq", 1)):
+            _replay_validation(validation, given.get("validation_steps"))
+    for _ in range(iterators - data.iterators_made):
+        iter(data)
+
+
+def _validation_data(data: RankDataset, call: Call) -> RankDataset | None:
+    """The validation data as Keras will distribute it, if it has shuffles to replay."""
+    given = call.arguments.get("validation_data")
+    if isinstance(given, tf.data.Dataset) and shuffles_of(given):
+        given = distribute_dataset(given, data._strategy, data._strategy.extended.runner.inputs)  # without comparing ranks
+    validation = for_elastic_steps(given, data._strategy, None)
+    if not isinstance(validation, RankDataset) or not shuffles_of(validation._dataset):
+        return None
+    # With `steps_per_epoch`, the current training iterator was created before validations that would now precede it.
+    is_shared = set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
+    return None if is_shared and call.arguments.get("steps_per_epoch") else validation
+
+
+def _replay_validation(data: RankDataset, steps: int | None) -> None:
+    """For a whole pass, Keras 2 creates an unread iterator before it, and Keras 3 after it if the length is known."""
+    length = int(data.cardinality)
+    if not KERAS_3 and steps in (None, length):
+        iter(data)
+    _replay_pass(data, steps)
+    if KERAS_3 and 0 < length <= (steps or length):
+        iter(data)
+
+
+def _replay_pass(data: RankDataset, steps: int | None) -> None:
+    """Changes the order as reading up to `steps` batches does, but reads them only where nothing else has that effect.
+
+    ```
+    shuffle -> cache                    keeps the order of the first pass, so that one is read
+    shuffle -> repeat, concatenate      reshuffles within a pass, so each is read
+    ```
+    """
+    dataset = data._source.undecoded
+    kinds = ("RepeatDataset", "ConcatenateDataset", *(() if data.has_replayed_pass else ("CacheDataset",)))
+    found = [each for each in sources(dataset) if type(each).__name__.endswith(kinds)]
+    is_endless = dataset.cardinality() < 0 and any(each.cardinality() == tf.data.INFINITE_CARDINALITY for each in sources(dataset))
+    limit = steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1) if steps and steps > 0 else None
+    data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
+    with tf.device("CPU:0"):
+        catch_up(dataset)
+        iterator = iter(dataset)
+        if any(map(shuffles_of, found)) and (limit or not is_endless):
+            for _ in itertools.islice(iterator, limit):
+                pass
+        else:
+            advance_nested_shuffles(dataset)
