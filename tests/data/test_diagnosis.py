@@ -11,8 +11,8 @@ FACTS = {"elements": 4, "shuffle seeds": [[1, 2]], "not in order": False, "Pytho
 @pytest.mark.parametrize(
     ("on_rank_1", "pattern"),
     [
-        ({"shard": [[2, 1]]}, "cut by `.shard`"),
-        ({"shuffle seeds": [[1, 3]]}, r"give a seed.*shuffle seeds\[0\]\[1\]: 2 on rank 0, 3 on rank 1"),
+        ({"shard": [[2, 1]]}, "split by `.shard`"),
+        ({"shuffle seeds": [[1, 3]]}, r"pass a seed.*shuffle seeds\[0\]\[1\]: 2 on rank 0, 3 on rank 1"),
         ({"files": 7}, "Sort the list"),
         ({"files": 7, "files, sorted": 8}, "copied to every host"),
         ({"elements": 5}, "elements: 4 on rank 0, 5 on rank 1"),

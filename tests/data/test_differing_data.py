@@ -91,8 +91,8 @@ def of_class(name):
 
 # What differs, and a pattern that the advice must match.
 WAYS = {
-    "a seed of each rank's own": (lambda: samples().shuffle(SAMPLES, seed=this_rank()).batch(BATCH), "give a seed: shuffle"),
-    "batches shuffled by such a seed": (lambda: samples().batch(2).shuffle(8, seed=this_rank()), "give a seed: shuffle"),
+    "a seed of each rank's own": (lambda: samples().shuffle(SAMPLES, seed=this_rank()).batch(BATCH), "pass a seed: shuffle"),
+    "batches shuffled by such a seed": (lambda: samples().batch(2).shuffle(8, seed=this_rank()), "pass a seed: shuffle"),
     "cut by hand": (lambda: samples().shard(2, this_rank()).batch(BATCH), r"\.shard.*AutoShardPolicy.OFF"),
     "arrays shuffled by each rank": (lambda: samples(seeded_by_rank()).batch(BATCH), "Create the strategy before them"),
     "files in another order": (

@@ -51,9 +51,9 @@ NOT_PURE = {
     "draws random numbers (DummySeedGenerator)": lambda x: (
         tf.data.Dataset.from_tensor_slices(x).shuffle(3).batch(3).get_single_element()
     ),
-    "changes a state (AssignAddVariableOp)": counted,
-    "changes a state (LookupTableInsertV2)": lambda x: (MUTABLE.insert("a", 1), x)[1],
-    "may keep a state (Timestamp)": lambda x: x + tf.cast(tf.timestamp(), tf.float32),
+    "modifies state (AssignAddVariableOp)": counted,
+    "modifies state (LookupTableInsertV2)": lambda x: (MUTABLE.insert("a", 1), x)[1],
+    "may be stateful (Timestamp)": lambda x: x + tf.cast(tf.timestamp(), tf.float32),
 }
 
 
@@ -76,7 +76,7 @@ def test_called_functions_are_analyzed():
 @pytest.mark.parametrize("function", [tf.py_function, tf.numpy_function])
 def test_python_may_keep_a_state(function):
     graph = trace(lambda x: function(lambda x: x, [x], tf.float32), tf.TensorSpec([3])).graph
-    assert why_not_pure(graph).startswith("calls Python, which may keep a state: ")
+    assert why_not_pure(graph).startswith("calls Python, which may be stateful: ")
 
 
 def test_layers_that_augment():

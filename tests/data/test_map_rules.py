@@ -204,7 +204,7 @@ def test_reasons():
     def why(function, *batch):
         return why_not_per_sample(traced(function, *batch)[0].graph)
 
-    assert why(lambda x: tf.abs(x - tf.reduce_mean(x, 0)), TABLE) == "may do something with whole batches (Mean)"
+    assert why(lambda x: tf.abs(x - tf.reduce_mean(x, 0)), TABLE) == "may depend on whole batches (Mean)"
     assert why(lambda x: x + tf.random.uniform([]), TABLE) == "draws random numbers (RandomUniform)"
     assert why(lambda x: (x, 1), TABLE) == "returns a value without a batch axis"
     assert why(lambda x: x, tf.ragged.constant([[1], [2, 3]])) == "takes ragged or sparse tensors, or datasets"

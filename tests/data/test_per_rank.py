@@ -117,4 +117,4 @@ def check_the_same_data_on_all_ranks_warns(strategy):
     model = counting_model(strategy)
     model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
-    assert any("all ranks seem to be given the same samples" in each for each in warnings) == strategy.is_chief
+    assert any("all ranks seem to have the same samples" in each for each in warnings) == strategy.is_chief

@@ -40,7 +40,7 @@ def test_the_scope_of_each_transformation(kinds, expected):
 @pytest.mark.parametrize(
     ("source", "mapped", "reason"),
     [
-        (Node("source", element_bytes=None), Node("map"), "its input's rows differ in shape"),
+        (Node("source", element_bytes=None), Node("map"), "its input samples differ in shape"),
         (Node("source", element_bytes=10_000), Node("map", element_bytes=100), "its input is larger than what it returns"),
         (Node("source"), Node("map", why_global=lambda: "its function draws"), "its function draws"),
     ],
@@ -85,11 +85,11 @@ def test_zipped_datasets_are_planned_separately():
 
 def test_explain_plan():
     assert explain_plan(plan_sharding(chain("range", "map", "filter", "map", "shuffle", "batch")), 4).splitlines() == [
-        "         rows of a rank",
+        "         samples per rank",
         "batch    its own, 1 of 4",
         "shuffle  all, before they are mapped",
         "map      its own, 1 of 4",
-        "filter   all, since filter needs all rows. Instead: filter before the rows are mapped",
+        "filter   all, since filter needs all samples. Instead: filter before `map`",
         "map      all",
         "range    all",
     ]

@@ -11,10 +11,10 @@ NUMBER_BITS = 20
 
 # The causes, in the order in which they are tried: first by a fact that differs between ranks, then by one that any rank has.
 _DIFFERENT = {
-    "shard": "it was cut by `.shard`, and each rank shards again what it is given. Remove `.shard`, or declare the data as "
-    "this rank's own: options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF",
+    "shard": "it was split by `.shard`, and tfdist shards it again. Remove `.shard`, or declare the data as this rank's own: "
+    "options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF",
     "shuffle seeds": "it is shuffled with a different seed on each rank. Create the strategy before the dataset, so that all "
-    "ranks draw the same seeds, or give a seed: shuffle(..., seed=1), image_dataset_from_directory(..., seed=1)",
+    "ranks draw the same seeds, or pass a seed: shuffle(..., seed=1), image_dataset_from_directory(..., seed=1)",
     "files, sorted": "the files differ. Check that they were copied to every host",
     "files": "the files are listed in a different order. Sort the list: sorted(os.listdir(...)), list_files(..., shuffle=False)",
     "cores": "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., cycle_length=16)",
@@ -28,8 +28,8 @@ _PRESENT = {
     'with tfdist.data.augment, or allow samples to differ: check_input="off"',
 }
 _ELSE = (
-    "its source arrays differ. Give all ranks the whole arrays, since each takes its own shard. Create the strategy before "
-    "them, so that all ranks draw the same random numbers, and seed your own generators alike on all ranks: "
+    "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own shard. Create the strategy before "
+    "them, so that all ranks draw the same random numbers, and seed your own generators identically on all ranks: "
     "np.random.default_rng(0)"
 )
 _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")

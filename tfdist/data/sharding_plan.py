@@ -11,11 +11,11 @@ BATCHES = ("batch", "padded_batch", "ragged_batch", "rampable")
 ORDER = ("shuffle", "take", "skip", "repeat", "shard", "prefetch", "options", "assert_cardinality", "unbatch")
 # The advice for a reason that contains the key.
 _INSTEAD = {
-    "changes a state": "put the layer into the model, or draw by tfdist.data.augment",
-    "random numbers": "draw them by tfdist.data.augment, or put the layer into the model",
-    "whole batches": "map rows, before `batch`, or put the layer into the model",
-    "longest": "map rows, before it, or give padded_shapes that are known",
-    "filter": "filter before the rows are mapped",
+    "modifies state": "put the layer into the model, or use tfdist.data.augment",
+    "random numbers": "use tfdist.data.augment, or put the layer into the model",
+    "whole batches": "map before `batch`, or put the layer into the model",
+    "longest": "map before it, or pass static padded_shapes",
+    "filter": "filter before `map`",
     "flat_map": "map after it",
     "interleave": "map after it",
     "to a file": "cache in memory",
@@ -137,7 +137,7 @@ def _of_samples(node: Node) -> ShardingPlan:
 
 def _why_global(node: Node) -> str:
     if node.kind not in (*ORDER, "map", "cache", "zip"):
-        return f"{node.kind} needs all rows" if node.inputs else ""
+        return f"{node.kind} needs all samples" if node.inputs else ""
     return node.why_global()
 
 
@@ -145,7 +145,7 @@ def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> str:
     """Why a map cannot wait until its input has been batched and sharded."""
     sizes = [each.element_bytes for plan in inputs for each in plan.global_nodes()]
     if None in sizes:
-        return "its input's rows differ in shape"
+        return "its input samples differ in shape"
     is_small = node.element_bytes is None or sum(filter(None, sizes)) <= max(_SMALL_BYTES, _TIMES_LARGER * node.element_bytes)
     return "" if is_small else "its input is larger than what it returns"
 
@@ -153,7 +153,7 @@ def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> str:
 def explain_plan(plan: ShardingPlan, size: int) -> str:
     """A table of the transformations, the last first, with the samples that one of `size` ranks applies each to."""
     scopes = {"global": "all", "unmapped": "all, before they are mapped", "local": f"its own, 1 of {size}"}
-    lines = [("", "rows of a rank")]
+    lines = [("", "samples per rank")]
     for each in plan.walk():
         lines.append((each.node.kind, scopes[each.scope] + (f", since {with_advice(each.reason)}" if each.reason else "")))
         if not each.inputs:

@@ -54,7 +54,7 @@ def augment(function: Callable[..., object], seed: int) -> Callable[[tf.data.Dat
 
     Args:
         function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's stateless random ops.
-        seed: A different one gives different augmentations.
+        seed: The base seed of the augmentations.
 
     Returns:
         The argument for `dataset.apply`, before `batch`.

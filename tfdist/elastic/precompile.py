@@ -36,7 +36,9 @@ def precompile(step: Callable[[], object], model: keras.Model, runner: StepRunne
         try:
             step()
         except tf.errors.ResourceExhaustedError as error:  # other ranks are within the step, so this one cannot just skip it
-            advice = f"The job would lack memory with one rank less: lower the batch size, or set {_SWITCH}=0 to train anyway."
+            advice = (
+                f"The job would run out of memory with one rank fewer: lower the batch size, or set {_SWITCH}=0 to train anyway."
+            )
             raise type(error)(error.node_def, error.op, f"{advice} {error.message}") from error
         finally:
             group.reconfigure(world)

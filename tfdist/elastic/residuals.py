@@ -57,7 +57,7 @@ class Residuals:
         ranks, votes = self._control.all_gather_array(np.array([[self._mesh.rank, compresses]], np.int64)).T.tolist()
         lost, self._ranks = sorted(set(self._ranks) - set(ranks)), ranks
         if lost and self._control.rank == 0 and (norm := self._norm()):
-            message = "The residuals of rank %s, gradients that were not sent yet, are lost. Those of this rank have the norm %.3g."
+            message = "The residuals of rank %s (unsent gradients) are lost. This rank's residuals have norm %.3g."
             _log.warning(message, ", ".join(map(str, lost)), norm)
         if reducer is not None and any(votes):
             reducer.connect(self._mesh, ranks, topology)

@@ -59,7 +59,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
 
     With a `trust_coefficient`, each rank multiplies `g` by `gamma` and the trust ratio of `LARS`, which all ranks share. The norm
     of the summed gradient is exact in one process and for whatever is all-reduced densely, so with `sparsity=0` this is `LARS`.
-    Otherwise it is estimated from a count sketch of 127 numbers a variable. Weight decay is never delayed.
+    Otherwise it is estimated from a count sketch of 127 values per variable. Weight decay is never delayed.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
@@ -68,7 +68,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
         sparsity: s, in [0, 1): the fraction of elements that is not sent. Defaults to 0.999.
         rampup: The increasing sparsities of the warm-up. Defaults to `(0.75, 0.9375, 0.984375, 0.996)`.
         rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to 500.
-        clipnorm: c, for each variable; give the value that you would use without DGC. Defaults to `None`.
+        clipnorm: c, for each variable; pass the value that you would use without DGC. Defaults to `None`.
         global_clipnorm: c, for all variables together. Defaults to `None`.
         dense_below: Variables with fewer elements are all-reduced densely. Defaults to 16384.
         values: The dtype of sent values, "float32" or "float16"; rounding errors stay in the residual. Defaults to `"float32"`.
@@ -132,12 +132,12 @@ class DGC(LayerAdaptation, LocalOptimizer):
         if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
             message = "`rampup` must increase and stay below `sparsity`: shorten it, or pass `rampup=()` for no warm-up."
             raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
-        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer of steps, 1 or more")
+        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "a number of steps, 1 or more")
         if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
             raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
         if clipnorm is not None and global_clipnorm is not None:
             raise InvalidArgumentError(
-                "Give `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
+                "Pass `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
             )
         for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
             if norm is not None:
@@ -156,7 +156,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
             raise InvalidArgumentError(message, trust_coefficient=trust_coefficient, momentum_correction=momentum_correction)
         if not has_lars and (exclude_from_layer_adaptation or weight_decay_multipliers):
             raise InvalidArgumentError(
-                "These are settings of LARS: give a `trust_coefficient` too.",
+                "These arguments configure LARS: also pass `trust_coefficient`.",
                 exclude_from_layer_adaptation=exclude_from_layer_adaptation,
                 weight_decay_multipliers=weight_decay_multipliers,
             )

@@ -30,7 +30,7 @@ class GlobalClip(Wrapper):
     Args:
         optimizer: Any Keras optimizer that does no clipping of its own.
         clipnorm: The maximum norm of each variable's gradient, above 0.
-        global_clipnorm: The maximum norm of all gradients together, above 0. Give exactly one of the two.
+        global_clipnorm: The maximum norm of all gradients together, above 0. Pass exactly one of the two.
         name: The optimizer's name. Defaults to `"GlobalClip"`.
 
     Raises:
@@ -58,7 +58,7 @@ class GlobalClip(Wrapper):
     ) -> None:
         if (clipnorm is None) == (global_clipnorm is None):
             raise InvalidArgumentError(
-                "Give exactly one of `clipnorm` and `global_clipnorm`.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
+                "Pass exactly one of `clipnorm` and `global_clipnorm`.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
             )
         argument, norm = ("clipnorm", clipnorm) if global_clipnorm is None else ("global_clipnorm", global_clipnorm)
         check_number(argument, norm, lambda n: n > 0, "a number above 0")

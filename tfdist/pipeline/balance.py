@@ -51,7 +51,7 @@ def stage_starts(
     if balance not in ("time", "parameters"):
         raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
     times_s = _guessed_times(graph) if balance == "time" and stages > 1 else []
-    _log.debug("Seconds of each layer: %s", np.round(times_s, 4))
+    _log.debug("Seconds per layer: %s", np.round(times_s, 4))
     return partition(times_s or [float(call.num_weights) for call in graph.calls], stages, _allowed(graph, may_tie, must_train))
 
 
@@ -136,6 +136,8 @@ def _with_masks(tensors: list[tf.Tensor], masks: list[tf.Tensor | None]) -> list
 
 def _sample(tensor: keras.KerasTensor, batch_size: int, length: int) -> tf.Tensor:
     if not length and None in tuple(tensor.shape)[1:]:
-        raise UnsupportedError("Cannot time layers of unknown shapes: give the model's inputs a length.", shape=tuple(tensor.shape))
+        raise UnsupportedError(
+            "Cannot time layers of unknown shapes: specify static shapes for the model's inputs.", shape=tuple(tensor.shape)
+        )
     shape, dtype = (batch_size, *(length if size is None else size for size in tensor.shape[1:])), tf.as_dtype(tensor.dtype)
     return tf.fill(shape, "a") if dtype == tf.string else tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)

@@ -121,7 +121,7 @@ def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
 
 def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:
     if not isinstance(tensor, tf.Tensor) or tensor.shape.rank is None:
-        message = "Only dense tensors of known rank can cross stages: give `balance` as a list that keeps this one in a stage."
+        message = "Only dense tensors of known rank can cross stages: pass `balance` as a list that keeps this one in a stage."
         raise UnsupportedError(message, tensor=str(tensor))
     return spec_of(tensor)
 
@@ -140,7 +140,7 @@ def _check(calls: Sequence[LayerCall], stage_of: Sequence[int], may_tie: bool) -
         if stage_of[first] != stage_of[later]:
             raise UnsupportedError(
                 'Stages can share trainable weights only if they update together, with schedule="gpipe" or "1f1b", and never '
-                "statistics or seeds. Change the schedule, or give `balance` as a list that keeps both uses in one stage.",
+                "statistics or seeds. Change the schedule, or pass `balance` as a list that keeps both uses in one stage.",
                 layer=calls[later].layer.name,
                 stages=(stage_of[first], stage_of[later]),
             )

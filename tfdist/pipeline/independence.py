@@ -22,7 +22,9 @@ def warn_of_batch_dependence(model: keras.Model) -> None:
     """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be meant."""
     if reason := _padding(model) or (has_user_code(model) and _traced(model)):
         _log.warning(
-            "A pipeline gives layers a part of the batch at a time, so %s may train unlike the plain model: %s.", model.name, reason
+            "A pipeline runs layers on part of a batch at a time, so %s may train differently from the plain model: %s.",
+            model.name,
+            reason,
         )
 
 
@@ -30,7 +32,7 @@ def _padding(model: keras.Model) -> str:
     for layer in model._flatten_layers():
         config = layer.get_config() if isinstance(layer, keras.layers.TextVectorization) else {}
         if config.get("output_mode") == "int" and config["output_sequence_length"] is None and not config["ragged"]:
-            return f"{layer.name} pads to the longest text; give it an output_sequence_length"
+            return f"{layer.name} pads to the longest text; set its output_sequence_length"
     return ""
 
 
@@ -56,5 +58,5 @@ def _traced(model: keras.Model) -> str:
     except (CannotConvertError, UnsupportedStepError):
         return "a layer combines different samples of a batch"
     except Exception:  # the user's layers may need a known batch size, or inputs that are not dense
-        _log.debug("The model cannot be traced for any batch size.", exc_info=True)
+        _log.debug("The model cannot be traced with a dynamic batch size.", exc_info=True)
     return found[0] if found else ""

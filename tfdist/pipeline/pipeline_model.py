@@ -46,32 +46,32 @@ SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class PipelineModel(keras.Model):
-    """Cuts a model into stages, one for each device, and runs minibatches through them without draining.
+    """Pipeline parallelism: splits a model into stages, one per device, and streams minibatches through them.
 
     ```
     "gpipe"      the micro-batches of one batch forward, then backward, then one update     the plain model's weights
-    "1f1b"       the same, each backward as soon as it can be: few activations wait; a loss looks at a micro-batch
+    "1f1b"       the same, with early backward passes to store fewer activations; the loss sees one micro-batch at a time
     others       a forward pass of a new minibatch and a backward pass of an old one in turns; each stage updates W after each
                  batch, while later ones are in flight:
-    "stale"      all passes with W as it is
+    "stale"      all passes with the current W
     "stash"      the backward pass with the W of its forward pass                           N - k copies of W on stage k of N
     "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends    s: updates until then; v: momentum
     ```
 
     An epoch begins with empty stages and ends when the last minibatch has left them: none is lost or trained on twice. Metrics are
-    of the minibatches that have come to the last stage. Use `compile(steps_per_execution=)` above 1: stages then begin the next
-    minibatch while others are still at this one.
+    computed as minibatches reach the last stage. Use `compile(steps_per_execution=)` above 1: stages then begin the next
+    minibatch while others finish the current one.
 
     Under a `HierarchicalStrategy(pipelined=True)` each process has a pipeline over its devices, trains on its shard of each batch,
-    and gradients are all-reduced stage by stage. With `pipelined=4` each pipeline spans 4 ranks, each with one stage a device.
+    and gradients are all-reduced stage by stage. With `pipelined=4` each pipeline spans 4 ranks, each with one stage per device.
     During an epoch a rank holds only the weights of its stages; between epochs all ranks have all weights.
 
     Args:
         model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a subclassed one that defines
-            `pipeline_stages()` and `pipeline_inputs()`. It is left alone until `unpipelined`.
+            `pipeline_stages()` and `pipeline_inputs()`. It is not modified until `unpipelined`.
         devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
         schedule: One of those above. Defaults to `"spectrain"`.
-        microbatches: Those of a batch, for "gpipe" and "1f1b", 1 or more. Defaults to the number of stages.
+        microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more. Defaults to the number of stages.
         balance: What is balanced: "time", measured here, "parameters", or a list of the number of layers of each stage.
             Nested models are cut too, unless the list adds up to the top-level layers. Defaults to `"time"`.
         recompute: Whether activations are recomputed in the backward pass, which saves their memory. Defaults to `False`.
@@ -133,7 +133,7 @@ class PipelineModel(keras.Model):
                 _log,
                 "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain model does.%s",
                 placement[0],
-                " HierarchicalStrategy(pipelined=2) makes stages of processes." if group.size > 1 else "",
+                " HierarchicalStrategy(pipelined=2) places stages on separate processes." if group.size > 1 else "",
             )
         self.microbatches, self.async_microbatches = microbatches or len(placement), async_microbatches
         if schedule not in PLANS and (microbatches or 1) > async_microbatches == 1 and group.rank == 0:

@@ -45,7 +45,7 @@ def place_stages(
     if owners is not None:
         for stage, part in enumerate(found.parts):
             if not part.model.trainable_variables:
-                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or give `balance` as a list."
+                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or pass `balance` as a list."
                 raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers])
         owners.assign([part.model.variables for part in found.parts])
     return copied, found, sizes

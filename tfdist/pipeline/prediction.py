@@ -45,7 +45,9 @@ def smoothed_update(optimizer: keras.optimizers.Optimizer) -> Callable[[tf.Varia
         return lambda variable: _slot(inner, "momentums", variable)
     if isinstance(inner, keras.optimizers.Adam | keras.optimizers.AdamW):
         return lambda variable: _adam(inner, variable)
-    raise UnsupportedError("SpecTrain needs SGD, Adam, AdamW or LARS; other schedules take any.", optimizer=type(inner).__name__)
+    raise UnsupportedError(
+        "SpecTrain needs SGD, Adam, AdamW or LARS; other schedules support any optimizer.", optimizer=type(inner).__name__
+    )
 
 
 def _adam(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> tf.Tensor:

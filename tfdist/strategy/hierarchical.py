@@ -259,7 +259,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
         Example:
             >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))
-                   rows of a rank
+                   samples per rank
             batch  its own, 1 of 1
             map    its own, 1 of 1
             range  all

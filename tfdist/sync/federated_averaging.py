@@ -34,7 +34,7 @@ class FederatedAveraging(Sync):
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.
-        fraction: C, in (0, 1]; one client at least takes part. Defaults to 1.
+        fraction: C, in (0, 1]; at least one client takes part. Defaults to 1.
         proximal: mu, 0 or more: holds clients near the common weights. Defaults to 0.
         outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the plain mean.
         clients: A batched `tf.data.Dataset` for each simulated client, the same list on all ranks. Defaults to `None`.

@@ -117,15 +117,15 @@ def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool) -> str:
         try:
             graph = (retraced_for_shards(dataset) if is_batched else dataset)._map_func.function.graph
         except Exception as error:  # the user's function needs the batch size that it was written for
-            return f"its function does not take a part of a batch ({type(error).__name__})"
+            return f"its function does not accept a shard of a batch ({type(error).__name__})"
         reason = why_not_per_sample(graph) if is_batched else why_not_pure(graph)
         return reason and f"its function {reason}"
     if kind == "cache" and dataset._filename.numpy():
-        return "cache writes all rows to a file"
+        return "cache writes all samples to a file"
     if kind == "unbatch" and not _before_batch(dataset._inputs()[0]):
         return "unbatch needs whole batches"
     if kind == "padded_batch" and any(int(size) < 0 for shape in tf.nest.flatten(dataset._padded_shapes) for size in shape):
-        return "padded_batch needs the longest row"
+        return "padded_batch needs the longest sample"
     return ""
 
 

@@ -1,7 +1,7 @@
 """`map` and `scan` for our own functions, with iterators that start in a fraction of the time.
 
-TensorFlow optimizes the functions of a dataset whenever an iterator is created, which Keras 3 does twice an epoch. On 2 cores that
-took 0.2 ms per op: 45 ms for the functions that shard batches, against 13 ms this way. It skips functions that are marked as
+TensorFlow optimizes the functions of a dataset whenever an iterator is created, which Keras 3 does twice an epoch. That costs about
+0.2 ms per op, most of the start-up time of the functions that shard batches. It skips functions that are marked as
 keeping integers on their device; on the host, where datasets are read, that attribute changes nothing else.
 """
 

@@ -131,13 +131,13 @@ def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
     """Describes how a dataset is sharded under its `AutoShardPolicy`; see `explain_plan`."""
     if not isinstance(dataset, tf.data.Dataset):
         raise ArgumentTypeError(
-            "`explain_input` takes a tf.data.Dataset that is not distributed yet. Of arrays, each rank takes its shard of each "
-            "batch; a PyDataset is read in part if it offers `rows` and `num_rows`.",
+            "`explain_input` takes a tf.data.Dataset that is not distributed yet. With arrays, each rank takes its shard of each "
+            "batch; a PyDataset is read in part if it defines `rows` and `num_rows`.",
             dataset=type(dataset).__name__,
         )
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy in (_POLICY.FILE, _POLICY.OFF):
-        return f"By the policy {policy.name}, each rank reads data of its own, and does all that is written for it."
+        return f"With the policy {policy.name}, each rank reads its own data and applies every transformation to it."
     return explain_plan(GlobalInput(dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic).plan, world.size)
 
 

@@ -129,8 +129,8 @@ def check_per_rank_data(
         )
     if not shards_files and distinct == 1 and not facts["Python"] and group.rank == 0:
         _log.warning(
-            "With %s, each rank trains on all that it is given, and all ranks seem to be given the same samples. Give each its "
-            "own, for example with `.shard(strategy.size, strategy.rank)`.",
+            "With %s, each rank trains on its whole dataset, but all ranks seem to have the same samples. Shard the data, for "
+            "example with `.shard(strategy.size, strategy.rank)`.",
             reason,
         )
 

@@ -18,10 +18,10 @@ ONLY_READ = frozenset(
 # Ops that TensorFlow marks as stateless, but that choose a seed if they are given none.
 SEEDLESS = frozenset("FractionalAvgPool FractionalMaxPool SamplingDataset ShuffleAndRepeatDataset ShuffleDataset".split())
 REASONS = {
-    r"PyFunc": "calls Python, which may keep a state: say numpy_function(..., stateful=False)",
+    r"PyFunc": "calls Python, which may be stateful: use numpy_function(..., stateful=False)",
     r"Random|Uniform|Normal|Multinomial|Rng|Distorted|Seed|Shuffle|Sampl|Fractional|NonDeterministic": "draws random numbers",
-    r"Assign|Scatter(?!Nd$)|Insert|Remove|Import|Apply|Write|Enqueue": "changes a state",
-    r"": "may keep a state",
+    r"Assign|Scatter(?!Nd$)|Insert|Remove|Import|Apply|Write|Enqueue": "modifies state",
+    r"": "may be stateful",
 }
 
 Found = Kind | str  # the kind of a tensor, or why it is unknown
@@ -41,7 +41,7 @@ def why_not_pure(graph: tf.Graph) -> str:
         if (op.op_def.is_stateful and op.type not in ONLY_READ) or op.type in SEEDLESS:
             return f"{next(reason for pattern, reason in REASONS.items() if re.search(pattern, op.type))} ({op.type})"
         for called in called_graphs(op):
-            why = why_not_pure(called) if called else f"calls a function that cannot be seen ({op.type})"
+            why = why_not_pure(called) if called else f"calls a function that cannot be inspected ({op.type})"
             if why:
                 return why
     return ""
@@ -111,4 +111,4 @@ def _results_of_op(op: tf.Operation, kinds: list[Found]) -> list[Found]:
 
 
 def _reason(op: tf.Operation) -> str:
-    return f"may do something with whole batches ({op.type})"
+    return f"may depend on whole batches ({op.type})"

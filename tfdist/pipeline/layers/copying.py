@@ -106,7 +106,7 @@ def _match_attribute(
     if not state and _can_be_shared(value):
         vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
     elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
-        raise _not_copied(layer, f"has another function as {name!r} than its copy")
+        raise _not_copied(layer, f"has a different function as {name!r} than its copy")
     elif any(id(each) in counterparts for each in state):
         expected = [id(counterparts[id(each)]) if id(each) in counterparts else None for each in state]
         others = _state_in(found)

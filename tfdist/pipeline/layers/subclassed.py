@@ -102,7 +102,7 @@ class _Recording:
         if id(layer) not in self._named:  # it may leave no operation, as dropout that gets `training` from Keras
             _refuse(self._model, f"{layer.name!r} is called but not listed")
         if kwargs.get("training") not in (None, self._training):
-            _refuse(self._model, f"{layer.name!r} gets another `training` than the model")
+            _refuse(self._model, f"{layer.name!r} gets a different `training` than the model")
         self.calls.append((layer, self._indices((args, {name: each for name, each in kwargs.items() if name != "training"}))))
         self._is_inside = True
         found = call(layer, *args, **kwargs)

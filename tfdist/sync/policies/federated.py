@@ -58,7 +58,7 @@ class FederatedRounds(WeightAveraging):
         if (split := arguments.get("validation_split")) and self._has_own_data:
             raise InvalidArgumentError("All ranks must validate the same samples: use `validation_data`.", validation_split=split)
         if (steps := arguments.get("steps_per_epoch")) is not None:
-            raise InvalidArgumentError("Each client reads all its samples: leave out `steps_per_epoch`.", steps_per_epoch=steps)
+            raise InvalidArgumentError("Each client reads all its samples: omit `steps_per_epoch`.", steps_per_epoch=steps)
         if self._sync.clients is None:
             return
         if arguments.get("x") is not None:
