@@ -14,6 +14,7 @@ from tests.harness import Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.cluster.launch import JOINING
+from tfdist.data.datasets.chain import without_read_ahead
 from tfdist.data.datasets.iteration_count import first_unshuffled
 
 
@@ -57,6 +58,13 @@ def test_looking_at_a_batch_fills_no_cache():
     assert next(iter(seen)).numpy().tolist() == next(iter(unseen)).numpy().tolist()
 
 
+def test_the_order_does_not_depend_on_prefetching():
+    plain, other = (tf.data.Dataset.range(8).shuffle(8, seed=1).repeat(2) for _ in range(2))
+    other = without_read_ahead(other)
+    for _ in range(2):
+        assert list(plain.as_numpy_iterator()) == list(other.as_numpy_iterator())
+
+
 def check_join(name):
     expected = once(f"join {name}", lambda: train(name))
     strategy, may_join = tfdist.distribute(), pathlib.Path("join")
@@ -86,3 +94,9 @@ def test_joining_with_a_shuffle_before_a_cache():
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_joining_with_validation_data_that_is_shuffled_twice():
     check_join("validation shuffled twice")
+
+
+@needs_keras_3
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_joining_with_a_shuffle_before_a_repeat():
+    check_join("repeated, unknown length")

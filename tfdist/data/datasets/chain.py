@@ -83,8 +83,10 @@ def _graphs(dataset: tf.data.Dataset) -> list[tf.Graph]:
 
 def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """The same data without prefetching at the end of the pipeline."""
-    options = tf.data.Options()
+    options, given = tf.data.Options(), dataset.options().experimental_optimization
     options.experimental_optimization.apply_default_optimizations = False
+    if given.shuffle_and_repeat_fusion is None:  # a default that decides the order
+        options.experimental_optimization.shuffle_and_repeat_fusion = given.apply_default_optimizations is not False
     inner = dataset._inputs()[0] if "Prefetch" in type(dataset).__name__ else dataset
     return inner.with_options(options)
 

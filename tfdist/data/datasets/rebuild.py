@@ -36,11 +36,18 @@ def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Datase
     return shuffled
 
 
+def _repeat(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """TensorFlow fuses a shuffle with an adjacent repeat, which changes later epochs' order: those written apart stay apart."""
+    (upstream,) = given._inputs()
+    is_adjacent = "Shuffle" in type(getattr(upstream, "tfdist_original", upstream)).__name__
+    return (dataset if is_adjacent else dataset.with_options(tf.data.Options())).repeat(given._count)
+
+
 _SKIPPED = ("assert_cardinality", "options", "prefetch", "unbatch")
 _REAPPLY: dict[str, Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset]] = {
     "batch": lambda given, dataset: dataset.batch(given._batch_size, given._drop_remainder),
     "cache": lambda given, dataset: dataset.cache(),
-    "repeat": lambda given, dataset: dataset.repeat(given._count),
+    "repeat": _repeat,
     "shard": lambda given, dataset: dataset.shard(given._num_shards, given._index),
     "shuffle": _shuffle,
     "skip": lambda given, dataset: dataset.skip(given._count),
