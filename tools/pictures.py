@@ -26,7 +26,7 @@ FAULTS = {
     "alone": ("Rank 0 evaluates alone", r"RankMismatchError: Every rank must run the same steps"),
     "error": ("A callback of rank 1 fails", r"OSError: No space left on device"),
     "kill": ("Rank 1 is killed", r"Rank 1 on \S+ was killed by SIGKILL"),
-    "stuck": ("Rank 1 stands still for 75 s", r"Rank 0 has waited .*? train_step"),
+    "stuck": ("Rank 1 stalls for 75 s", r"Rank 0 has waited .*? train_step"),
 }
 
 
@@ -79,8 +79,8 @@ def it_hangs(folder):
     panels = figure.subplots(len(FAULTS), sharex=True)
     for panel, (fault, (title, pattern)) in zip(panels, FAULTS.items(), strict=True):
         draw_fault(panel, title, pattern, run(folder, 2, f"--fault={fault}", fails=fault != "stuck"))
-    panels[-1].set(xlabel="seconds since it happened")
-    figure.suptitle("What a job of two processes says, and when it is over")
+    panels[-1].set(xlabel="seconds since the fault")
+    figure.suptitle("Time to diagnosis and exit in a two-process job")
     return figure
 
 
@@ -93,8 +93,8 @@ def draw_fault(panel, title, pattern, job):
     panel.barh(0, over_s, color="silver")
     panel.plot(said_s, 0, "o", clip_on=False)
     panel.text(0, -0.8, said[0][1], color="tab:blue", va="top")
-    end = "ends" if job.weights is None else "trains on, done"
-    panel.set_title(f"{title}: said after {said_s:.1f} s; {end} after {over_s:.1f} s", loc="left", fontsize="medium")
+    end = "exits" if job.weights is None else "finishes"
+    panel.set_title(f"{title}: reported at {said_s:.1f} s; {end} at {over_s:.1f} s", loc="left", fontsize="medium")
     panel.set(ylim=(-2, 0.6), yticks=[])
     panel.spines[["top", "right", "left"]].set_visible(False)
 

@@ -8,7 +8,10 @@ from tfdist.cli.plan import plan
 from tfdist.cli.run import run
 from tfdist.cli.selftest.command import selftest
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, help="Tools for distributed training with tfdist.")
+# Rich's table truncates long options at 80 columns.
+app = typer.Typer(
+    no_args_is_help=True, add_completion=False, rich_markup_mode=None, help="Tools for distributed training with tfdist."
+)
 app.command()(check)
 # Arguments after the script are the script's; `-m module` works as in Python.
 _TAKES_SCRIPT = {"allow_interspersed_args": False, "ignore_unknown_options": True}

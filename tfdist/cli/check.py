@@ -40,6 +40,7 @@ def check(
     with rich.console.Console(stderr=True).status("Testing an all-reduce with each installed launcher ..."):
         facts = collect(names, interface, ssh_port, timeout_s)
     findings = find(facts)
+    has_failed = any(finding.level == "failure" for finding in findings)
     if as_json:
         listed = [dataclasses.asdict(finding) for finding in findings]
         data = {"stack": name_stack(facts.packages), **dataclasses.asdict(facts), "findings": listed}
@@ -49,7 +50,8 @@ def check(
         for finding in findings:
             console.print(f"[{_COLOURS[finding.level]}]{finding.level}[/]  {rich.markup.escape(finding.what)}")
             console.print(f"         [bold]{rich.markup.escape(finding.remedy)}[/]")
-    raise typer.Exit(int(any(finding.level == "failure" for finding in findings)))
+        console.print("Fix the failures above before training." if has_failed else "No check failed.")
+    raise typer.Exit(int(has_failed))
 
 
 def _table(facts: Facts) -> rich.table.Table:

@@ -107,13 +107,13 @@ def _network(facts: Facts) -> Iterator[Finding]:
             yield Finding("failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them")
     if 8e-6 * found["bytes_per_s"] < _SLOW_MBIT:
         what = f"The bandwidth between the hosts is {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
-        yield Finding("note", what, 'HierarchicalStrategy(compression="bf16"), or optimizers.DGC: docs/guides/slow_networks.md')
+        yield Finding("note", what, 'tfdist.distribute(compression="bf16"), or optimizers.DGC: docs/guides/slow_networks.md')
 
 
 def _limits(facts: Facts) -> Iterator[Finding]:
     if facts.has("horovod") and facts.has("keras", "3."):
         what = "Under Keras 3 Horovod's DistributedOptimizer does not all-reduce gradients; the strategy rejects it."
-        yield Finding("note", what, "compile the plain optimizer in strategy.scope()")
+        yield Finding("note", what, "pass the plain optimizer to `compile`")
     if any(trial.found and trial.found["sums_by"] == "Gloo" for trial in facts.trials):
         what = "Gloo all-reduces 16-bit floats slowly: compression saves bytes, but hardly any time."
         yield Finding("note", what, "tfdist run --launcher mpirun ...")

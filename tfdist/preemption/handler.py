@@ -100,8 +100,8 @@ class PreemptionHandler:
         if self._coordinator.is_elastic:
             record_outcome("interrupted")
         if self._runner.group.rank == 0:
-            advice = "Restart the script to resume." if self._savers else "CheckpointAndResume would have saved the training."
-            _log.warning("Preempted: exiting with code %d. %s", PREEMPTED, advice)
+            saved, lost = "Restart the script to resume from the checkpoint.", "CheckpointAndResume would have saved the training."
+            _log.warning("Preempted: exiting with code %d. %s", PREEMPTED, saved if self._savers else lost)
         self._coordinator.barrier("exit after a preemption")  # launchers kill all ranks when the first exits
         self._runner.recovery.leave()
         raise self._exit()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -14,6 +15,7 @@ from tensorflow.python.framework import func_graph
 from tfdist._compat.calls import Call, current_call, is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, model_variables, training_variables_of, unwrap, variable_path
+from tfdist.cluster.notice import notice
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.reducers.reducer_state import ReducerState, VARIABLE_NAME
@@ -34,6 +36,7 @@ from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step
 from tfdist.xla.compiler import structured_like
 
+_log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 
 
@@ -52,7 +55,7 @@ class WeightSharding(Weights):
     def __init__(self, runner: StepRunner, coordinator: Coordinator, groups: Sequence[Sequence[int]], fusion_bytes: int) -> None:
         self._context, self._groups, self._fusion_bytes = runner.context, groups, fusion_bytes
         self._store = ShardStore(runner.group, coordinator, groups)
-        self._sharded = weakref.WeakSet[Sharded]()
+        self._sharded, self._is_chief = weakref.WeakSet[Sharded](), runner.group.rank == 0
 
     @functools.cached_property
     def _collectives(self) -> ShardCollectives:
@@ -85,6 +88,9 @@ class WeightSharding(Weights):
         weights = _sharded_among(model_variables(call.model))
         if any(each.number is None for each in weights):  # frees the whole copy before tracing needs memory
             self._store.synchronize(weights)
+            if self._is_chief:
+                mib = sum(size_bytes(each.variable()) for each in weights) / 2**20
+                notice(_log, "Sharded %d variables (%.1f MiB) over %d ranks.", len(weights), mib, len(self._groups[0]))
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
         self._store.fit_thread = threading.current_thread()

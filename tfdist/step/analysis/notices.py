@@ -27,7 +27,8 @@ class Notices:
 
     def log_loss(self, model: object, decision: str) -> None:
         if self._is_new(model, decision):
-            notice(_log, "A loss of %s is %s; its gradients are scaled to those of one process.", type(model).__name__, decision)
+            message = "A loss of %s is %s; its gradients are scaled to those of one process. No change is needed."
+            notice(_log, message, type(model).__name__, decision)
 
     def log_fallback(self, model: object | None, reason: str) -> None:
         if self._is_new(model, reason):
