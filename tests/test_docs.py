@@ -2,7 +2,6 @@
 
 import pathlib
 import re
-import runpy
 import shlex
 
 import keras
@@ -12,13 +11,15 @@ from typer.testing import CliRunner
 
 import tfdist
 from tfdist.cli.app import app
+from tools import figures
+from tools.figures.tables import stored
 
 ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
 # What a page says that its first script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
-FIGURES = runpy.run_path(str(ROOT / "tools" / "figures.py"))
+FIGURE_PAGES = {page: (ROOT / page).read_text() for page in figures.PAGES}
 BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
 
 
@@ -98,13 +99,35 @@ def test_each_benchmark_has_its_place_and_its_results():
     assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
 
 
-@pytest.mark.parametrize("page", FIGURES["TABLES"])
-def test_tables_have_the_stored_results(page):
-    text, refreshed = (ROOT / page).read_text(), FIGURES["refreshed"]
-    assert text == refreshed(page, text), "run `python tools/figures.py`"
-    assert text == refreshed(page, re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", text))
-    with pytest.raises(ValueError, match="must mark"):
-        refreshed(page, text.replace("<!-- figures:", "<!-- ", 1))
+def test_figures_are_the_stored_results():
+    assert figures.refreshed(FIGURE_PAGES) == FIGURE_PAGES, "run `python -m tools.figures`"
+    for pattern, stale in ((r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n"), (r"\d<!--", "7<!--")):
+        pages = {page: re.sub(pattern, stale, text) for page, text in FIGURE_PAGES.items()}
+        assert pages != FIGURE_PAGES
+        assert figures.refreshed(pages) == FIGURE_PAGES
+
+
+def test_missing_unknown_and_misplaced_markers_are_refused():
+    for old, new, message in (
+        ("<!-- figures:fit -->", "", "must mark"),
+        ("<!--fit.jax-->", "", "must mark"),
+        ("<!--fit.jax-->", "<!--fit.jax--> 0<!--fit.unknown-->", "fit.unknown"),
+        ("<!--fit.jax-->", "x<!--fit.jax-->", "follow a number"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            figures.refreshed({page: text.replace(old, new) for page, text in FIGURE_PAGES.items()})
+
+
+def test_results_that_the_benchmark_page_states_in_words():
+    parts, cases = stored("preemption")["parts"], stored("memory")["cases"]
+    for launcher in ("tensorflow", "horovodrun", "mpirun"):
+        assert parts[launcher]["steps_lost"] == parts[launcher]["largest_weight_difference"] == 0
+    assert not any(case["left"] for case in parts["orphans"].values())
+    assert not cases["limit, 24 x 2048, adam, replicated, 4 ranks"]["trains"]
+    assert cases["limit, 24 x 2048, adam, shard_weights, 4 ranks"]["trains"]
+    assert all(network["order"] > 0.99 for network in stored("backward")["networks"].values())
+    state = stored("layerwise")["Adam"]["slots_bytes"]
+    assert state["plain"] == 2 * state["sharded"]
 
 
 def test_each_paper_is_named_where_its_rule_is():

@@ -1,15 +1,12 @@
-"""Rewrites the manual's tables from benchmarks/results: `python tools/figures.py`.
-
-A table stands directly below `<!-- figures:NAME -->`. The function of that name gets NAME.json and yields the rows, header first.
-"""
+"""The generated tables. The function NAME gets NAME.json and yields the rows, header first."""
 
 import json
 import pathlib
-import re
 from collections.abc import Iterator
 from statistics import mean, median, pstdev
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks" / "results"
 Rows = Iterator[list[str]]
 MODELS = {"mlp": "MLP", "transformer": "Transformer", "convnet": "Convnet"}
 ONE, FAST, SLOW = "one host", "two hosts, 10 Gbit/s", "two hosts, 1 Gbit/s"
@@ -31,7 +28,7 @@ FIT_ROWS = {
 
 
 def stored(benchmark: str) -> dict:
-    return json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())
+    return json.loads((RESULTS / f"{benchmark}.json").read_text())
 
 
 def with_range(values: list[float]) -> str:
@@ -188,38 +185,38 @@ def device_backend(results: dict) -> Rows:
         yield [size, *(with_range(results[size]["speedups"][side]) for side in sides)]
 
 
-TABLES = {
-    "docs/benchmarks.md": (
-        fit,
-        step_profile,
-        device_backend,
-        allreduce,
-        compression,
-        checkpoint,
-        memory,
-        sharded_steps,
-        dgc,
-        pipeline,
-        pipeline_depth,
-    ),
-}
+def published_scaling(results: dict) -> Rows:
+    yield ["Scaling efficiency", *results["models"]]
+    for title, key in (("Published", "published"), ("Predicted", "efficiency")):
+        yield [title, *(f"{model[key]:.2f}" for model in results["models"].values())]
 
 
-def refreshed(page: str, text: str) -> str:
-    """Returns the text of a page with its tables generated again."""
-    tables = {table.__name__: table for table in TABLES[page]}
-    block = re.compile(r"^(<!-- figures:(\w+) -->\n)(?:\|.*\n)*", re.MULTILINE)
-    if (marked := sorted(name for _, name in block.findall(text))) != sorted(tables):
-        raise ValueError(f"{page} marks the tables {marked}, but must mark each of {sorted(tables)} once.")
+def environments() -> Rows:
+    """Groups all results by their versions and CPUs."""
+    yield ["Results", "tfdist", "Python", "TensorFlow", "Keras", "CPU, if stored"]
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for name in sorted(path.stem for path in RESULTS.glob("*.json")):
+        results = stored(name)
+        versions = {package.removesuffix("-cpu"): version for package, version in results["versions"].items()}
+        cpus = "; ".join(dict.fromkeys(results.get("cpus", {}).values())).replace("(R)", "")
+        groups.setdefault((*(versions[key] for key in ("tfdist", "python", "tensorflow", "keras")), cpus), []).append(f"`{name}`")
+    *others, usual = sorted(groups, key=lambda cells: len(groups[cells]))
+    for cells in others:
+        yield [", ".join(groups[cells]), *cells]
+    yield ["All others", *usual]
 
-    def render(match: re.Match) -> str:
-        rows = list(tables[match[2]](stored(match[2])))
-        header, *body = ("".join(f"| {cell} " if cell else "| " for cell in row) + "|\n" for row in rows)
-        return "".join([match[1], header, "|---" * len(rows[0]) + "|\n", *body])
 
-    return block.sub(render, text)
-
-
-if __name__ == "__main__":
-    for name in TABLES:
-        (ROOT / name).write_text(refreshed(name, (ROOT / name).read_text()))
+TABLES = (
+    fit,
+    step_profile,
+    device_backend,
+    allreduce,
+    compression,
+    checkpoint,
+    memory,
+    sharded_steps,
+    dgc,
+    pipeline,
+    pipeline_depth,
+    published_scaling,
+)
