@@ -49,7 +49,9 @@ class Resumption:
         for number, weight in enumerate(model.weights if self._is_over and "last0" in checkpoint.shapes else ()):
             load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
         self._values = self._runner.state.snapshot(training_variables(model)) if self.position.step else []
-        running_fit().epochs.resume_at(model, self._start._replace(epoch=self._epochs) if self._is_stopped else self._start)
+        running_fit().epochs.resume_at(model, self._start)
+        if self._is_stopped:
+            running_fit().epochs.start_at(model, self._epochs)
         for logger in callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would overwrite its file
         # Once now, since the batch size is read before the first epoch; again then, since `on_train_begin` resets other callbacks.

@@ -23,6 +23,10 @@ def shuffled(seed=1):
     return tf.data.Dataset.from_tensor_slices((values, values**2)).shuffle(12, seed=seed).map(lambda x, y: (2 * x, y))
 
 
+def add_noise(x, y, seed):
+    return x + tf.random.stateless_uniform([1], seed, maxval=0.1), y
+
+
 def split(samples):
     return samples.skip(4).cache(), samples.take(4).cache()
 
@@ -30,6 +34,12 @@ def split(samples):
 DATA = {
     "validation shuffled twice": lambda: (shuffled(), shuffled(2).shuffle(12, seed=3).take(4)),
     "cached": lambda: (shuffled().cache(), shuffled(2).take(4).cache()),
+    "cached, augmented": lambda: (shuffled().cache().apply(tfdist.data.augment(add_noise, seed=3)), shuffled(2)),
+    "endless, taken": lambda: (shuffled().repeat().take(30).map(lambda x, y: (x, -y)), shuffled(2)),
+    "concatenated": lambda: (
+        shuffled().concatenate(shuffled(2)),
+        shuffled(3).concatenate(tf.data.Dataset.from_tensors(([1.0], [1.0]))).take(4),
+    ),
     "one shuffle for both": lambda: split(shuffled()),
     "repeated, unknown length": lambda: (shuffled().repeat(2), shuffled(2).filter(lambda x, y: x[0] > 0).take(4)),
 }
@@ -50,6 +60,19 @@ def test_resuming_within_an_epoch(name, tmp_path):
         with pytest.raises(InterruptedError):
             train(name, CheckpointAndResume(tmp_path, every_steps=2), Stop(2, 3))
         assert train(name, CheckpointAndResume(tmp_path)) == train(name)
+
+
+def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):
+    def next_order():
+        data = shuffled().batch(12)
+        with tfdist.HierarchicalStrategy().scope():
+            model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+            model.compile(keras.optimizers.SGD(0.0), "mse")
+        callbacks = [keras.callbacks.EarlyStopping(min_delta=1.0), CheckpointAndResume(tmp_path)]
+        model.fit(shuffled().batch(12), validation_data=data, epochs=50, shuffle=False, verbose=0, callbacks=callbacks)
+        return next(iter(data))[0].numpy().tolist()
+
+    assert next_order() == next_order()
 
 
 def test_looking_at_a_batch_fills_no_cache():
@@ -100,3 +123,9 @@ def test_joining_with_validation_data_that_is_shuffled_twice():
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_joining_with_a_shuffle_before_a_repeat():
     check_join("repeated, unknown length")
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_resuming_on_two_ranks():
+    for name in DATA:
+        test_resuming_within_an_epoch(name, name)

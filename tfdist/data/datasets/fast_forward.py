@@ -1,15 +1,20 @@
 """Fast-forwards the data of a `fit` over the epochs that a resumed run, or a joining worker, has missed."""
 
 import itertools
+import logging
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.cluster.notice import notice
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.iteration_count import advance_nested_shuffles, catch_up, shuffles_of
+
+_log = logging.getLogger(__name__)
+_ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
 
 
 def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
@@ -65,17 +70,27 @@ def _replay_pass(data: RankDataset, steps: int | None) -> None:
     shuffle -> repeat, concatenate      reshuffles within a pass, so each is read
     ```
     """
-    dataset = data._source.undecoded
-    kinds = ("RepeatDataset", "ConcatenateDataset", *(() if data.has_replayed_pass else ("CacheDataset",)))
-    found = [each for each in sources(dataset) if type(each).__name__.endswith(kinds)]
-    is_endless = dataset.cardinality() < 0 and any(each.cardinality() == tf.data.INFINITE_CARDINALITY for each in sources(dataset))
+    dataset, is_first = data._source.undecoded, not data.has_replayed_pass
+    kinds = ("RepeatDataset", "ConcatenateDataset", *(("CacheDataset",) if is_first else ()))
+    must_read = any(shuffles_of(each._inputs()[-1]) for each in sources(dataset) if type(each).__name__.endswith(kinds))
+    is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
     limit = steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1) if steps and steps > 0 else None
     data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
     with tf.device("CPU:0"):
         catch_up(dataset)
-        iterator = iter(dataset)
-        if any(map(shuffles_of, found)) and (limit or not is_endless):
-            for _ in itertools.islice(iterator, limit):
-                pass
-        else:
+        if not must_read or (is_endless and not limit):
+            iter(dataset)
             advance_nested_shuffles(dataset)
+            return
+        if is_first and data._strategy.is_chief:
+            notice(_log, "Rereading earlier data to restore its order: it is shuffled before `cache`, `repeat` or `concatenate`.")
+        for _ in itertools.islice(dataset if limit else _without_decoding(dataset), limit):
+            pass
+
+
+def _without_decoding(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """A pipeline up to the last transformation that decides the order or the end of a pass."""
+    last = dataset
+    while len(last._inputs()) == 1 and not any(kind in type(getattr(last, "tfdist_original", last)).__name__ for kind in _ORDERING):
+        (last,) = last._inputs()
+    return last.with_options(dataset.options())

@@ -52,11 +52,14 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
         return TrainingPosition(epoch, step, self.iterators_made() - 1, step)
 
-    def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
+    def start_at(self, model: keras.Model, epoch: int, step: int = 0) -> None:
         # Keras asks this object for the initial epoch and step.
         model._training_state = types.SimpleNamespace(
-            _epoch=position.epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (position.epoch, position.step)
+            _epoch=epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (epoch, step)
         )
+
+    def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
+        self.start_at(model, position.epoch, position.step)
         if isinstance(self._adapter, data_adapter.KerasSequenceAdapter):
             for _ in range(position.epoch - self._initial_epoch):  # users reshuffle in this hook
                 self._adapter.on_epoch_end()

@@ -66,9 +66,13 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         read = self._steps_seen - self.steps_per_execution if self._reads_across_epochs() else step
         return TrainingPosition(epoch, step, self.iterators_made() - 1, read, self._order.current if read else ())
 
+    def start_at(self, model: keras.Model, epoch: int) -> None:
+        """Skips epochs without advancing the data."""
+        model._initial_epoch = epoch
+
     def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
         """Resumes at a position, with the dataset shuffled as it was then."""
-        model._initial_epoch = position.epoch
+        self.start_at(model, position.epoch)
         self._start = position if position.step or position.read else None
         epochs = position.epoch - (running_fit().arguments.get("initial_epoch") or 0)
         if isinstance(self.data_adapter, PyDatasetAdapter):
