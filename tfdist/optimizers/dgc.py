@@ -132,7 +132,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
         if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
             message = "`rampup` must increase and stay below `sparsity`: shorten it, or pass `rampup=()` for no warm-up."
             raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
-        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "a number of steps, 1 or more")
+        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer, 1 or more")
         if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
             raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
         if clipnorm is not None and global_clipnorm is not None:

@@ -122,7 +122,7 @@ class KFAC(Wrapper):
         if is_ours(strategy) and strategy.is_chief and group_of(strategy).compresses:
             _log.warning(
                 "K-FAC amplifies the error of gradient compression, most in directions of low curvature. If training suffers, "
-                'raise `damping`, use compression="fp16", or remove `compression`.'
+                "raise `damping` or remove `compression`; of the codecs, fp16 is the most precise."
             )
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
