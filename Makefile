@@ -71,7 +71,7 @@ docs: .venv/ready ## Build the documentation; warnings fail
 pictures: .venv/ready ## Draw the pictures of the quick start and of two guides from jobs, about 3 minutes
 	.venv/bin/python tools/pictures.py
 
-bench: .venv/tested .venv-hub/ready .venv-addons/tested .venv-peers/ready ## Run all benchmarks, about three hours; those between test hosts need root
+bench: .venv/tested .venv-hub/ready .venv-addons/tested .venv-peers/ready ## Run all benchmarks, several hours; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
 
 bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, about 5 minutes; those between test hosts need root

@@ -1,6 +1,6 @@
 """Does `tfdist plan --advise` predict the step time of each setting, and name the fastest?
 
-    sudo python benchmarks/advice.py                                           about 5 minutes
+    sudo python benchmarks/advice.py                                           about 7 minutes
     sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0   the cases that the planner's constants were fitted to
 
 Two test hosts with one process each train small models by `fit`, on several networks, with each setting in turns. The command runs
@@ -46,7 +46,7 @@ SETTINGS = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Compares the planner's predictions with measurements.")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=["tapered", "filters"])
     parser.add_argument("--rates", nargs="+", type=int, default=[300, 2000], help="in Mbit/s; 0 is unshaped")
     parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))

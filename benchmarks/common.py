@@ -7,6 +7,7 @@ import json
 import os
 import pathlib
 import platform
+import re
 import subprocess
 import sys
 from typing import Any
@@ -23,11 +24,17 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
         "date": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
         "command": "python " + " ".join(sys.argv).replace(f"{RESULTS.parents[1]}/", ""),
         "machine": f"{platform.machine()}, {os.cpu_count()} cores, {platform.system()} {platform.release()}",
+        "cpus": {"all": cpu_name()},
         "threads": threads,
         "versions": {"python": platform.python_version(), **{name: v for name in packages if (v := _version(name))}},
     }
     (RESULTS / f"{name}.json").write_text(json.dumps({**about, **results}, indent=1) + "\n")
     return RESULTS / f"{name}.png"
+
+
+def cpu_name() -> str:
+    name = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())
+    return name[1] if name else "unknown CPU"
 
 
 def draw_bars(

@@ -48,8 +48,8 @@ class Case(NamedTuple):
     policy: str = "mixed_float16"
 
 
-# Each rank has a core. Twice the steps allow half the density. CPUs multiply bfloat16 as float32, but emulate float16.
-WIDE = Case("recipe", (1, 1), seeds=1, mbit=100, width=1024, batch_size=128, sparsity=0.995, policy="mixed_bfloat16")
+# Each rank has a core. CPUs multiply bfloat16 as float32, but emulate float16.
+WIDE = Case("recipe", (1, 1), seeds=1, mbit=100, width=1024, batch_size=128, policy="mixed_bfloat16")
 CASES = {
     "sgd": Case("sgd"),
     "flushed": Case("flushed"),
@@ -63,7 +63,8 @@ CASES = {
     "recipe-timed": Case("recipe", (2, 1), seeds=1, mbit=100),
     "lars-wide-timed": WIDE._replace(optimizer="lars"),
     "recipe-wide-timed": WIDE,
-    "recipe-wide-3-timed": WIDE._replace(ranks=(2, 1)),
+    "recipe-sparser-timed": WIDE._replace(sparsity=0.995),
+    "recipe-sparser-3-timed": WIDE._replace(ranks=(2, 1), sparsity=0.995),
 }
 
 
@@ -165,7 +166,7 @@ def store(task: str, name: str, seed: int, run: dict) -> None:
 
 
 def seconds_to(goal: float, run: dict) -> float:
-    return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.inf)
+    return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.nan)
 
 
 def report(runs: dict) -> None:

@@ -16,7 +16,6 @@ import contextlib
 import json
 import os
 import pathlib
-import re
 import signal
 import statistics
 import subprocess
@@ -166,8 +165,7 @@ def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> No
 
 def store(measured: dict[str, dict]) -> None:
     stored = json.loads((common.RESULTS / "fit.json").read_text())
-    name = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())
-    found, cpus = stored["found"] | measured, stored["cpus"] | dict.fromkeys(measured, name[1] if name else "unknown CPU")
+    found, cpus = stored["found"] | measured, stored["cpus"] | dict.fromkeys(measured, common.cpu_name())
     path = common.write("fit", {"cpus": cpus, "found": found}, threads="one for each rank; two for a side that is one process")
     draw(path, found, cpus)
 

@@ -18,7 +18,7 @@ TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 def refreshed(pages: dict[str, str]) -> dict[str, str]:
     """Returns the text of each page with its tables and figures generated again."""
     rows = {table.__name__: list(table(tables.stored(table.__name__))) for table in tables.TABLES}
-    rows["environments"] = list(tables.environments())
+    rows |= {table.__name__: list(table()) for table in (tables.environments, tables.time_to_accuracy)}
     figures = {key: text for section in prose.SECTIONS for key, text in section()}
     everything = "".join(pages.values())
     marked = {*TABLE.findall(everything), *(key for _, key in FIGURE.findall(everything))}

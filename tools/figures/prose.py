@@ -148,6 +148,9 @@ def pipelines() -> Figures:
     yield "pipeline_hosts.step", f"{median(hosts['pipeline_s']):.2f}"
     yield "pipeline_hosts.one", f"{median(hosts['one_s']):.2f}"
     yield "pipeline_hosts.apart", scientific(hosts["apart"])
+    for name, profile in stored("pipeline_depth")["results"]["speed"]["wide"]["profile"].items():
+        yield f"pipeline_depth.{name}_cores", f"{profile['cpu_ms'] / profile['step_ms']:.2f}"
+        yield f"pipeline_depth.{name}_cpu", f"{profile['cpu_ms']:.0f}"
 
 
 def cost_model() -> Figures:

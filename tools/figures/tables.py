@@ -127,17 +127,9 @@ def sharded_steps(results: dict) -> Rows:
 
 
 def dgc(results: dict) -> Rows:
-    def final(runs: dict) -> list[float]:
-        return [run["accuracy"][-1] for run in runs.values()]
-
     def cell(cases: dict, name: str) -> str:
-        found = final(cases[name])
-        if not name.endswith("-timed"):
-            return f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})" if len(found) > 1 else f"{found[0]:.2f} (1)"
-        goal, run = mean(final(cases["lars"])) - 1, next(iter(cases[name].values()))
-        return next(
-            (f"{s:.0f} s" for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), "never"
-        )
+        found = [run["accuracy"][-1] for run in cases[name].values()]
+        return f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})" if len(found) > 1 else f"{found[0]:.2f} (1)"
 
     yield ["", "Characters", "Text"]
     tasks, sides = [results["runs"].get(task, {}) for task in ("images", "text")], {"sgd": "Dense momentum SGD", "flushed": "DGC"}
@@ -154,11 +146,27 @@ def dgc(results: dict) -> Rows:
         "lars": "Dense LARS",
         "recipe-3": "Five methods, 3 ranks",
         "recipe-6": "Five methods, 6 ranks",
-        "lars-timed": "Time at 100 Mbit/s, dense LARS",
-        "recipe-timed": "Time at 100 Mbit/s, five methods",
     }.items():
         if any(name in cases for cases in tasks):
             yield [title, *(cell(cases, name) if name in cases else "" for cases in tasks)]
+
+
+def time_to_accuracy() -> Rows:
+    def seconds(run: dict, goal: float) -> float | None:
+        return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), None)
+
+    yield ["Width, first batch, precision", "Sparsity", "Ranks", "Dense LARS", "Five methods", "Speedup"]
+    cases, wide = stored("dgc")["runs"]["text"], "1,024, 128, bfloat16"
+    for names, labels in {
+        ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
+        ("lars-wide", "recipe-sparser"): (wide, "99.5%", "2"),
+        ("lars-wide", "recipe-sparser-3"): (wide, "99.5%", "3 (dense: 2)"),
+        ("lars", "recipe"): ("256, 256, float16", "99%", "3"),
+    }.items():
+        runs = [cases[f"{name}-timed"]["0"] for name in names]
+        times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
+        cells = (f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)" for s, run in zip(times_s, runs, strict=True))
+        yield [*labels, *cells, f"{times_s[0] / times_s[1]:.1f}x" if all(times_s) else ""]
 
 
 def pipeline(results: dict) -> Rows:
