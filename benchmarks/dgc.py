@@ -13,6 +13,7 @@ import fcntl
 import json
 import os
 import pathlib
+import pprint
 import statistics
 import subprocess
 import sys
@@ -63,6 +64,7 @@ CASES = {
     "recipe-timed": Case("recipe", (2, 1), seeds=1, mbit=100),
     "lars-wide-timed": WIDE._replace(optimizer="lars"),
     "recipe-wide-timed": WIDE,
+    "recipe-wide-profile": WIDE,
     "recipe-sparser-timed": WIDE._replace(sparsity=0.995),
     "recipe-sparser-3-timed": WIDE._replace(ranks=(2, 1), sparsity=0.995),
 }
@@ -133,6 +135,9 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
     keras.mixed_precision.set_global_policy(case.policy if case.optimizer == "recipe" else "float32")
     model = five_methods.network(train, case.width)
     model.compile(optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
+    if name.endswith("-profile"):
+        print_profile(model, train, case.batch_size)
+        return
     model.optimizer.build(model.trainable_variables)
     initial = [(variable, variable.numpy()) for variable in model.optimizer.variables]
     record = keras.callbacks.LambdaCallback(on_epoch_end=lambda _, logs: epochs.append((logs["val_accuracy"], time.perf_counter())))
@@ -154,6 +159,13 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
         if getattr(model.distribute_strategy, "is_chief", True):
             print(f"{task} {name} seed {seed}: {run['accuracy'][-1]} % in {epochs[-1][1] - start_s:.0f} s", flush=True)
             store(task, name, seed, run)
+
+
+def print_profile(model, train: characters.Split, batch_size: int, steps: int = 40) -> None:
+    """Prints where the time of a step goes, at the first batch size and without callbacks."""
+    from step_profile import profile_fit
+
+    pprint.pp(profile_fit(model, steps, *(array[: steps * batch_size] for array in train), batch_size, epochs=3))
 
 
 def store(task: str, name: str, seed: int, run: dict) -> None:
