@@ -63,7 +63,7 @@ CASES = {
     "lars-timed": Case("lars", (2, 1), seeds=1, mbit=100),
     "recipe-timed": Case("recipe", (2, 1), seeds=1, mbit=100),
     "lars-wide-timed": WIDE._replace(optimizer="lars"),
-    "recipe-wide-timed": WIDE,
+    "recipe-wide-timed": WIDE,  # other seeds need a command each, to start cold
     "recipe-wide-profile": WIDE,
     "recipe-sparser-timed": WIDE._replace(sparsity=0.995),
     "recipe-sparser-3-timed": WIDE._replace(ranks=(2, 1), sparsity=0.995),
@@ -178,7 +178,7 @@ def store(task: str, name: str, seed: int, run: dict) -> None:
 
 
 def seconds_to(goal: float, run: dict) -> float:
-    return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.nan)
+    return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), np.inf)
 
 
 def report(runs: dict) -> None:

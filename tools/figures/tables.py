@@ -155,7 +155,7 @@ def time_to_accuracy() -> Rows:
     def seconds(run: dict, goal: float) -> float | None:
         return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), None)
 
-    yield ["Width, first batch, precision", "Sparsity", "Ranks", "Dense LARS", "Five methods", "Speedup"]
+    yield ["Width, first batch, precision", "Sparsity", "Ranks", "Seed", "Dense LARS, seed 0", "Five methods", "Speedup"]
     cases, wide = stored("dgc")["runs"]["text"], "1,024, 128, bfloat16"
     for names, labels in {
         ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
@@ -163,10 +163,12 @@ def time_to_accuracy() -> Rows:
         ("lars-wide", "recipe-sparser-3"): (wide, "99.5%", "3 (dense: 2)"),
         ("lars", "recipe"): ("256, 256, float16", "99%", "3"),
     }.items():
-        runs = [cases[f"{name}-timed"]["0"] for name in names]
-        times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
-        cells = (f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)" for s, run in zip(times_s, runs, strict=True))
-        yield [*labels, *cells, f"{times_s[0] / times_s[1]:.1f}x" if all(times_s) else ""]
+        dense, sparse = (cases[f"{name}-timed"] for name in names)
+        for seed, own in sparse.items():
+            runs = dense["0"], own
+            times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
+            cells = (f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)" for s, run in zip(times_s, runs, strict=True))
+            yield [*labels, seed, *cells, f"{times_s[0] / times_s[1]:.1f}x" if all(times_s) else ""]
 
 
 def pipeline(results: dict) -> Rows:
