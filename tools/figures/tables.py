@@ -168,7 +168,7 @@ def time_to_accuracy() -> Rows:
             runs = dense["0"], own
             times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
             cells = (f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)" for s, run in zip(times_s, runs, strict=True))
-            yield [*labels, seed, *cells, f"{times_s[0] / times_s[1]:.1f}x" if all(times_s) else ""]
+            yield [*labels, seed, *cells, f"{times_s[0] / times_s[1]:.2f}x" if all(times_s) else ""]
 
 
 def pipeline(results: dict) -> Rows:
