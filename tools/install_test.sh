@@ -24,7 +24,7 @@ SCRIPT
 
 for source in wheel git; do
     "$python" -m venv "$source"
-    url=git+file://$repository
+    url=git+file://localhost$repository  # older versions of pip require a host
     if [ "$source" = wheel ]; then
         wheel/bin/pip wheel --quiet --no-deps "$url"
         url=file://$(echo "$work"/tfdist-*.whl)
