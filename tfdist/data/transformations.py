@@ -87,10 +87,17 @@ class Ramp(NamedTuple):
 
     def batch(self, samples: tf.data.Dataset) -> tf.data.Dataset:
         """Batches by the size that the variable has when each batch starts."""
+        with tf.init_scope(), tf.device("CPU:0"):
+            zero = tf.zeros([], tf.int64)
+
+        def key(*sample: object) -> tf.Tensor:
+            # tf.data skips the call of a function that returns one of its inputs; a constant would cost a call for each sample.
+            return tf.compat.v1.get_default_graph().capture_call_time_value(lambda: zero, tf.TensorSpec([], tf.int64))
+
         return samples.group_by_window(
-            key_func=lambda *sample: tf.zeros([], tf.int64),
-            reduce_func=lambda key, window: window.batch(self.size),
-            window_size_func=lambda key: self.size.read_value(),
+            key_func=key,
+            reduce_func=lambda _, window: window.batch(self.size),
+            window_size_func=lambda _: self.size.read_value(),
         )
 
     @property
