@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist.optimizers.selection import all_gather_padded, join, select, select_padded, split, to_wire
@@ -56,9 +55,11 @@ def exchange_largest(
 
 def subtract_at(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
     """Subtracts values at flat indices, which may repeat."""
-    sizes = np.array(weights.shape, np.int64)  # `tf.unravel_index` has no GPU kernel
-    coordinates = tf.cast(indices, tf.int64)[:, None] // (sizes.prod() // sizes.cumprod()) % sizes
-    weights.scatter_nd_sub(coordinates, tf.cast(change, weights.dtype))
+    leading, trailing = tf.cast(indices, tf.int64), []
+    for size in weights.shape.as_list()[:0:-1]:  # `tf.unravel_index` has no GPU kernel
+        quotient = leading // size
+        leading, trailing = quotient, [leading - quotient * size, *trailing]
+    weights.scatter_nd_sub(tf.stack([leading, *trailing], 1), tf.cast(change, weights.dtype))
     _allow_dense_reads(weights)
 
 
