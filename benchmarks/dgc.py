@@ -136,7 +136,7 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
     model = five_methods.network(train, case.width)
     model.compile(optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
     if name.endswith("-profile"):
-        print_profile(model, train, case.batch_size)
+        print_profile(model, train, test, case.batch_size)
         return
     model.optimizer.build(model.trainable_variables)
     initial = [(variable, variable.numpy()) for variable in model.optimizer.variables]
@@ -161,11 +161,24 @@ def train_seeds(name: str, task: str, seeds: list[int], train: characters.Split,
             store(task, name, seed, run)
 
 
-def print_profile(model, train: characters.Split, batch_size: int, steps: int = 40) -> None:
-    """Prints where the time of a step goes, at the first batch size and without callbacks."""
-    from step_profile import profile_fit
+def print_profile(model, train: characters.Split, test: characters.Split, batch_size: int, steps: int = 30) -> None:
+    """Prints where the time of a step of the first epoch goes, with the input and the callbacks of the timed run."""
+    import five_methods
+    import keras
+    from step_profile import Profile
 
-    pprint.pp(profile_fit(model, steps, *(array[: steps * batch_size] for array in train), batch_size, epochs=3))
+    def on_batch(batch: int, logs: dict) -> None:
+        window, step = divmod(batch, steps)  # each window is timed as an epoch would be
+        if step == 0:
+            if window:
+                recorded.on_epoch_end(window - 1)
+            recorded.on_epoch_begin(window)
+            model.stop_training = window == 5
+
+    with tempfile.TemporaryDirectory() as folder:
+        recorded = Profile(folder, epoch=4)
+        five_methods.fit(model, train, test, keras.callbacks.LambdaCallback(on_train_batch_begin=on_batch), batch_size=batch_size)
+    pprint.pp(recorded.summary(steps))
 
 
 def store(task: str, name: str, seed: int, run: dict) -> None:

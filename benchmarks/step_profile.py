@@ -52,6 +52,16 @@ class Profile(keras.callbacks.Callback):
             tf.profiler.experimental.stop()
             self.trace = xplane_pb2.XSpace.FromString(next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes())
 
+    def summary(self, steps: int) -> dict[str, object]:
+        """Milliseconds a step: on the clock, of this process's CPU time, and by operation. An epoch has `steps`."""
+        _, *plain_ms, profiled_ms = (round(1000 * epoch_s / steps, 1) for epoch_s in self.epochs_s)
+        cpu_ms = round(1000 * statistics.median(self.cpu_s[1:-1]) / steps, 1)
+        threads = {
+            thread: {operation: round(ms / steps, 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
+            for thread, times in self_times_ms(self.trace).items()
+        }
+        return {"step_ms": statistics.median(plain_ms), "cpu_ms": cpu_ms, "profiled_step_ms": profiled_ms, **threads}
+
 
 def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
     """By kind of thread and of operation. Python calls keep their names, which tell the barrier from the all-reduce."""
@@ -77,17 +87,10 @@ def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
 
 
 def profile_fit(model: keras.Model, steps: int, *data: object, epochs: int = EPOCHS) -> dict[str, object]:
-    """Milliseconds a step: on the clock, of this process's CPU time, and by operation. An epoch of `data` has `steps`."""
     with tempfile.TemporaryDirectory() as folder:
         recorded = Profile(folder, epochs)
         model.fit(*data, epochs=epochs + 1, shuffle=False, verbose=0, callbacks=[recorded])
-    _, *plain_ms, profiled_ms = (round(1000 * epoch_s / steps, 1) for epoch_s in recorded.epochs_s)
-    cpu_ms = round(1000 * statistics.median(recorded.cpu_s[1:-1]) / steps, 1)
-    threads = {
-        thread: {operation: round(ms / steps, 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
-        for thread, times in self_times_ms(recorded.trace).items()
-    }
-    return {"step_ms": statistics.median(plain_ms), "cpu_ms": cpu_ms, "profiled_step_ms": profiled_ms, **threads}
+    return recorded.summary(steps)
 
 
 def main() -> None:
