@@ -32,15 +32,13 @@ from tfdist.compatibility import Feature, Features
 from tfdist.elastic.control_plane import ElasticControlPlane
 from tfdist.elastic.departures import Departures
 from tfdist.elastic.precompile import precompile
-from tfdist.elastic.published import Published
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Retrier
+from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
 from tfdist.plans.cost import Link, Network
-from tfdist.state.seeds import get_seed_state, set_seed_state
-from tfdist.step.components import Recovery
 from tfdist.step.runner import StepRunner
 
 if TYPE_CHECKING:
@@ -50,12 +48,11 @@ _log = logging.getLogger(__name__)
 _NETWORK_CODECS = {kind.__name__: Codec(kind, lambda value: vars(value).values(), kind) for kind in (Link, Network)}
 
 
-class ElasticRecovery(Recovery):
+class ElasticRecovery(ScriptProgress):
     """Replays the step in which a rank was lost among the remaining ranks, and lets workers join; the `Job` of its `Retrier`.
 
     Attributes:
         num_retraces: How often step functions had to be traced again, since they had the number of ranks as a constant.
-        skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
     """
 
     is_elastic = True
@@ -69,16 +66,16 @@ class ElasticRecovery(Recovery):
         exact_reducer: BucketReducer,
         algorithm: str,
     ) -> None:
+        super().__init__(cast(Membership, communicator.backend.members))
         self._runner, self._group, self._state, self._coordinator = runner, runner.group, runner.state, coordinator
         self._control, self._elastic_control = communicator.control, cast(ElasticControlPlane, control)
-        self.members, self._reducer = cast(Membership, communicator.backend.members), cast(BackgroundReducer, exact_reducer)
+        self._reducer = cast(BackgroundReducer, exact_reducer)
         # A backend without a transport has its own all-reduce.
         self._planner = Planner(communicator, algorithm) if communicator.backend.transport is not None else None
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
-        self._published = Published(self.members)
         self._callback: JoinCallback | None = None
-        self._awaits_state = self.skips_fit = self._has_stepped = self._precompiles = False
-        self.num_retraces = self._num_fits = self._prepared = self._prepared_by_others = 0
+        self._awaits_state = self._has_stepped = self._precompiles = False
+        self.num_retraces = 0
         self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
         coordinator.has_join_request = self._published.answer
         if self.is_joining:
@@ -90,7 +87,7 @@ class ElasticRecovery(Recovery):
         self._departures = Departures(
             self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, is_mpi=is_mpi
         )
-        self._residuals, self._num_shared = Residuals(runner, self.members, self._control), 0
+        self._residuals = Residuals(runner, self.members, self._control)
 
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
@@ -144,22 +141,8 @@ class ElasticRecovery(Recovery):
         self._retrier.run(Transaction(operation, self._state, variables, allows_join=False, residuals=self._residuals))
 
     @property
-    def is_joining(self) -> bool:
-        return self.members.is_joining
-
-    @property
     def has_just_joined(self) -> bool:
         return self._callback is not None and self._callback.has_just_joined
-
-    def share(self, message: bytes) -> bytes:
-        self._num_shared += 1
-        return self._published.share(f"decision {self._num_shared}", message)
-
-    def share_start(self) -> None:
-        """Publishes the initial seeds, or on a joining worker adopts them."""
-        if self.is_joining:
-            set_seed_state(self._published.ask("start"))
-        self._published.publish("start", get_seed_state())
 
     def join(self) -> None:
         """Joins the running job."""
@@ -168,14 +151,6 @@ class ElasticRecovery(Recovery):
         self._awaits_state = False
         if os.environ.get(JOINED):
             pathlib.Path(os.environ[JOINED]).touch()
-
-    def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
-        compares = self.is_joining and not self.skips_fit
-        self._published.publish_settings(f"settings of fit {self._num_fits}", settings(), compares=compares)
-
-    def is_prepared(self) -> bool:
-        self._prepared += 1
-        return self._prepared <= self._prepared_by_others
 
     def wrap_callbacks(
         self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
@@ -186,17 +161,6 @@ class ElasticRecovery(Recovery):
         hooks = {"on_train_begin": self._callback.join, "on_train_batch_begin": self._callback.begin_first_step}
         return [self._callback, *callbacks, keras.callbacks.LambdaCallback(**hooks)]
 
-    def share_fit_end(self, position: tuple[object, ...] = (), resume: Callable[..., None] = lambda *position: None) -> None:
-        """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
-        name = f"end of fit {self._num_fits}"
-        if not self.skips_fit:
-            self._published.publish(name, dumps((position, get_seed_state())), replaces=False)
-            return
-        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(self._published.share(name, b"")))
-        if position:
-            resume(*position)
-        set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
-
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         self._departures.begin_fit()
 
@@ -206,25 +170,9 @@ class ElasticRecovery(Recovery):
         self._departures.end_fit(completed=completed)
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
-        """Publishes the number and seeds of this `fit`. A joining worker adopts the seeds, or skips a finished `fit`."""
-        self.share_fit_end()  # if an error has ended the previous one
-        self._num_fits += 1
         self._has_stepped, self._callback = False, None
-        self.end_fit()
-        if self.is_joining:
-            number, seeds = cast(tuple[int, bytes], loads(self._published.ask("fit")))
-            self.skips_fit = number > self._num_fits
-            if not self.skips_fit:
-                set_seed_state(seeds)
+        super().on_fit_ready(arguments)
         self._end_if_too_few()
-        self._published.publish("fit", dumps((self._num_fits, get_seed_state())))
-        if self.skips_fit:
-            arguments["epochs"] = arguments.get("initial_epoch", 0)
-
-    def end_fit(self) -> None:
-        """Resets the count of prepared datasets."""
-        self._prepared = self._prepared_by_others = 0
-        self.skips_fit = False
 
     def is_active(self) -> bool:
         # Before the first step, a rank may have loaded state that the others do not have yet.

@@ -1,0 +1,74 @@
+"""Brings the script of a joining worker to the `fit` that the job is in."""
+
+from collections.abc import Callable
+from typing import cast
+
+from tfdist.comm.backends.membership import Membership
+from tfdist.comm.serialization import dumps, loads
+from tfdist.elastic.published import Published
+from tfdist.state.seeds import get_seed_state, set_seed_state
+from tfdist.step.components import Recovery
+
+
+class ScriptProgress(Recovery):
+    """The part of recovery that publishes the job's seeds, settings and decisions, and adopts them on a joining worker.
+
+    Attributes:
+        skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
+    """
+
+    def __init__(self, members: Membership) -> None:
+        self.members, self._published, self.skips_fit = members, Published(members), False
+        self._num_fits = self._num_shared = self._prepared = self._prepared_by_others = 0
+
+    @property
+    def is_joining(self) -> bool:
+        return self.members.is_joining
+
+    def share(self, message: bytes) -> bytes:
+        self._num_shared += 1
+        return self._published.share(f"decision {self._num_shared}", message)
+
+    def share_start(self) -> None:
+        """Publishes the initial seeds, or on a joining worker adopts them."""
+        if self.is_joining:
+            set_seed_state(self._published.ask("start"))
+        self._published.publish("start", get_seed_state())
+
+    def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
+        compares = self.is_joining and not self.skips_fit
+        self._published.publish_settings(f"settings of fit {self._num_fits}", settings(), compares=compares)
+
+    def is_prepared(self) -> bool:
+        self._prepared += 1
+        return self._prepared <= self._prepared_by_others
+
+    def share_fit_end(self, position: tuple[object, ...] = (), resume: Callable[..., None] = lambda *position: None) -> None:
+        """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
+        name = f"end of fit {self._num_fits}"
+        if not self.skips_fit:
+            self._published.publish(name, dumps((position, get_seed_state())), replaces=False)
+            return
+        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(self._published.share(name, b"")))
+        if position:
+            resume(*position)
+        set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
+
+    def on_fit_ready(self, arguments: dict[str, object]) -> None:
+        """Publishes the number and seeds of this `fit`. A joining worker adopts the seeds, or skips a finished `fit`."""
+        self.share_fit_end()  # if an error has ended the previous one
+        self._num_fits += 1
+        self.end_fit()
+        if self.is_joining:
+            number, seeds = cast(tuple[int, bytes], loads(self._published.ask("fit")))
+            self.skips_fit = number > self._num_fits
+            if not self.skips_fit:
+                set_seed_state(seeds)
+        self._published.publish("fit", dumps((self._num_fits, get_seed_state())))
+        if self.skips_fit:
+            arguments["epochs"] = arguments.get("initial_epoch", 0)
+
+    def end_fit(self) -> None:
+        """Resets the count of prepared datasets."""
+        self._prepared = self._prepared_by_others = 0
+        self.skips_fit = False
