@@ -67,7 +67,7 @@ class SubgroupReducer:
         if self._queue is None:
             self._queue = queue.SimpleQueue()
             # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer that never answers.
-            threading.Thread(target=_work, args=(self._queue,), daemon=True, name="tfdist-compress").start()
+            threading.Thread(target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-compress").start()
         self._queue.put((lambda: reduce(tf.constant(packed)).numpy(), future := Future[np.ndarray]()))
         return future
 
@@ -78,7 +78,8 @@ class SubgroupReducer:
         return tf.concat([mean * divisor, weight], 0)
 
 
-def _work(jobs: queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]]) -> None:
+def run_jobs(jobs: queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]]) -> None:
+    """Resolves each future with the result of its function, in order and forever."""
     while True:
         compute, future = jobs.get()
         try:
