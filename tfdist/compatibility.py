@@ -44,7 +44,7 @@ class Feature(enum.Enum):
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
-    STATEFUL_SYNC = "`sync` other than `LocalSGD` or `DiLoCo` without `scope` and `fragments`"
+    STATEFUL_SYNC = "a custom sync policy, or `FederatedAveraging` without `clients`"
     SYNC = "`sync`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
@@ -80,11 +80,10 @@ CONFLICTS = (
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
-    _conflict("ELASTIC SHARDING SYNC", "the two holders of a shard must apply the same gradients"),
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
     _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
-    _conflict("ELASTIC STATEFUL_SYNC", "subgroups, reductions in flight and a client's data cannot be recovered"),
+    _conflict("ELASTIC STATEFUL_SYNC", "the state or data that a lost rank held cannot be recovered"),
     _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
     _conflict("SYNC PIPELINE_OVER_RANKS", "the stages of a pipeline communicate in every step"),
     _conflict("SYNC ASYNC_PIPELINE", "the stages have no common step at which to synchronize"),
@@ -95,7 +94,6 @@ CONFLICTS = (
     ),
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
-    _conflict("STALE_GRADIENTS LOSS_SCALING ACCUMULATION", "ranks would wait in every batch to agree on skipping it"),
     _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
     _conflict("FEDERATED EMA", "the optimizer, which holds the average, is reset for each client"),
     _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
@@ -110,7 +111,7 @@ class SyncPolicy(Component):
         return gradients
 
     def sum_over_peers(self, value: tf.Tensor) -> tf.Tensor:
-        """Adds up a number over the ranks that take a local step together."""
+        """Adds up a tensor over the ranks that take a local step together."""
         return value
 
     def record_samples(self, samples: int | tf.Tensor) -> None:
@@ -175,6 +176,17 @@ class Recovery(Component):
     def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
         """Runs a collective operation that changes variables; if a rank is lost in it, undoes it and runs it again."""
         operation()
+
+    def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup | None:
+        """Connects the ranks that communicate during local steps; None if ranks never change."""
+        return None
+
+    def needs_repair(self, *, or_will: bool = False) -> bool:
+        """A barrier: whether such a subgroup is broken on any rank, `or_will` be since a worker waits to join or leave."""
+        return False
+
+    def repair(self) -> None:
+        """Calls the `repair` of each subgroup and reconnects it, if any is broken; all ranks must call it."""
 
     def wrap_steps(self, model: keras.Model) -> None:
         """Makes each of the model's step functions such an operation."""
