@@ -275,6 +275,10 @@ class Updater(Component):
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         """Gives all ranks the updated variables."""
 
+    def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
+        """A tensor like each variable, computed by the ranks that hold its optimizer state."""
+        return list(map(compute, variables))
+
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
         """Adds up a number that each owner has computed from its variables."""
         return value

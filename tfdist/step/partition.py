@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import slots_of
-from tfdist._compat.variables import copies, fill
+from tfdist._compat.variables import copies, fill, first_copy, hide_batch_size
 from tfdist.state.chunks import view_of
 from tfdist.state.placement import Owned, OwnRows, placement_of, REPLICATED, set_placement, split_rows
 from tfdist.step.components import Updater
@@ -64,7 +64,21 @@ class PartitionedUpdater(Updater):
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
         return [variable.tfdist_owner for variable in variables]
 
+    def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
+        parts = list[dict[int, tf.Tensor]]()
+        for variable, owner in zip(variables, self.owners(variables), strict=True):
+            like = first_copy(variable).read_value()  # of what other ranks send, only the shape is used
+            parts.append(dict(enumerate(like[rows] for rows in self._rows(variable))) if owner == SPLIT_BY_ROWS else {owner: like})
+            if self.place in parts[-1]:
+                own = hide_batch_size(compute(variable)) if owner == SPLIT_BY_ROWS else compute(variable)
+                parts[-1][self.place] = tf.ensure_shape(tf.cast(own, like.dtype), parts[-1][self.place].shape)
+        values, places = [value for part in parts for value in part.values()], [place for part in parts for place in part]
+        found = iter(self._group.broadcast_from(values, places))
+        return [tf.concat([next(found) for _ in part], 0) for part in parts]
+
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
+        if self._group.is_isolated:
+            return self._runner.sync.sum_over_peers(value)
         return self._runner.all_reduce([[value]])[0] / self._copies
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
