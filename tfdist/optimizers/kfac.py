@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import tensorflow as tf
@@ -23,8 +23,9 @@ from tfdist.integration.optimizers.loss_scale import KerasLossScaleOptimizer, sc
 from tfdist.integration.optimizers.reduction import reduce_to_owners
 from tfdist.integration.optimizers.wrapper import Wrapper
 from tfdist.optimizers.kronecker.blocks import block_of
-from tfdist.optimizers.kronecker.curvature import Curvature, sum_over_owners
+from tfdist.optimizers.kronecker.curvature import Curvature
 from tfdist.optimizers.kronecker.layer_taps import alive, layers_of, record_uses
+from tfdist.optimizers.kronecker.microbatches import MicrobatchFactors
 
 _log = logging.getLogger(__name__)
 _SCHEDULED = ("damping", "kl_clip")
@@ -57,7 +58,7 @@ class KFAC(Wrapper):
         factor_update_steps: 1 or more. Defaults to 10.
         inverse_update_steps: 1 or more. Defaults to 100.
         kl_clip: kappa, above 0, or a `LearningRateSchedule`; None for no bound. While it bounds the updates, the learning rate has
-            no effect. Defaults to 0.001.
+            no effect. The stages of an asynchronous pipeline get equal parts of it. Defaults to 0.001.
         inner: The optimizer that applies the update. Defaults to `None`: SGD with `learning_rate` and `momentum`.
         name: The optimizer's name. Defaults to `"KFAC"`.
 
@@ -131,9 +132,9 @@ class KFAC(Wrapper):
     def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
         given = {self.index_of(variable): merge_duplicates(total) for total, variable in zip(reduced, variables, strict=True)}
         context = tf.distribute.get_replica_context()
-        context.merge_call(lambda distribution: self._update_curvature(distribution, given.keys()))
+        context.merge_call(lambda distribution: self._update_curvature(distribution, given))
         preconditioned, inner_product = self._curvature().precondition(given)
-        total = context.merge_call(sum_over_owners, args=(inner_product,))
+        total = context.merge_call(self._curvature().sum_products, args=(inner_product,))
         scale = 1.0 if self.kl_clip is None else self._kl_scale(total)
         for block, matrix in preconditioned.items():
             for index, value in zip((block.kernel, block.bias), block.split(matrix, scale), strict=False):
@@ -141,7 +142,7 @@ class KFAC(Wrapper):
                     given[index] = tf.cast(value, given[index].dtype)
         apply_reduced(self.inner_optimizer, list(given.values()), variables)
 
-    def _update_curvature(self, distribution: tf.distribute.Strategy, given: Collection[int]) -> None:
+    def _update_curvature(self, distribution: tf.distribute.Strategy, given: Mapping[int, Gradient]) -> None:
         """Updates the factors and inverses that are due; called once, in cross-replica context."""
         call = current_call()
         if call is not None:
@@ -157,7 +158,13 @@ class KFAC(Wrapper):
         divisor = 1.0 if scale is None else first_copy(scale).read_value()
         damping = self._current(self.damping)
         every_steps = self.factor_update_steps, self.inverse_update_steps
-        self._curvature().update(distribution, given, every_steps, self.factor_decay, damping, divisor)
+        # In a local step, nothing else orders the all-reduces of gradients and factors within a host.
+        dense = [each for each in given.values() if isinstance(each, tf.Tensor) and group_of(distribution).is_isolated]
+        with tf.control_dependencies([tf.identity(each) for each in dense[:1]]):
+            self._curvature().update(distribution, given, every_steps, self.factor_decay, damping, divisor)
+
+    def _microbatch_factors(self) -> MicrobatchFactors:
+        return MicrobatchFactors(self._curvature(), self.factor_update_steps)
 
     def _kl_scale(self, inner_product: tf.Tensor) -> tf.Tensor:
         rate = tf.cast(unwrap(self.learning_rate), tf.float32)

@@ -111,9 +111,7 @@ class AsyncRunner:
                 running.backward(k, weights)
                 if each.ends_batch:
                     with stages.device(k):
-                        stages.apply(
-                            [k], running.take_gradients(k), functools.partial(self._counters.set, start, first + each.batch)
-                        )
+                        running.update([k], functools.partial(self._counters.set, start, first + each.batch))
             if last not in own and any(each.stage == last and each.direction == FORWARD for each in active):
                 with running.after_last(own.start):  # once for each loss, which may all-reduce its divisor
                     stages.update_metrics_empty()

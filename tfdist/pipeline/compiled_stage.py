@@ -10,6 +10,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights
+from tfdist.step.factor_sums import Factors, LayerCalls
 
 # Operations on a weight that are cheaper to repeat than to save.
 _VIEWS = ("Cast", "Identity")
@@ -29,8 +30,8 @@ class CompiledStage:
     random and stateful operations are saved, and the rest is recomputed.
     """
 
-    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool, run: RunPass) -> None:
-        self._run = run
+    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool, run: RunPass, factors: Factors | None) -> None:
+        self._run, self._factors, self.calls = run, factors, LayerCalls()
         self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
         others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
@@ -50,8 +51,8 @@ class CompiledStage:
 
     def backward(
         self, gradients: Sequence[tf.Tensor], saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor], share: tf.Tensor
-    ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """The gradients of the inputs and of the variables, None for those that have none.
+    ) -> tuple[list[tf.Tensor], list[tf.Tensor], LayerCalls]:
+        """The gradients of the inputs and of the variables, None for those that have none, and what K-FAC needs.
 
         `gradients` leaves out integer outputs; `share` is the weight of the layers' losses.
         """
@@ -59,7 +60,7 @@ class CompiledStage:
             found = iter(self._backward(*gradients, share, *saved, *weights))
         made = [next(found) if has else None for has in self._has_gradient]
         count = len(self._input_specs)
-        return made[:count], made[count:]
+        return made[:count], made[count:], tf.nest.pack_sequence_as(self.calls, list(found))
 
     def _trace(self) -> None:
         weights = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.variables]
@@ -80,13 +81,15 @@ class CompiledStage:
                 return tensor.name in input_names or tensor.op.op_def.is_stateful
             return tensor.op.name in forward_names and tensor.op.type != "Const"
 
+        if self.calls:  # the unused zeros that `tf.custom_gradient` leaves would have each layer's output saved
+            backward = [op for op in backward if op.type != "ZerosLike" or op.inputs[0].op.type != "IdentityN"]
         saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
         self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
         self._has_gradient = [each is not None for each in notes["made"]]
         results = [*notes["outputs"], notes["loss"], *saved, *updates]
         self._forward = _not_inlined(self._run, graph.prune([*inputs, *weights], results))
-        made = [each for each in notes["made"] if each is not None]
+        made = [each for each in notes["made"] if each is not None] + tf.nest.flatten(self.calls)
         self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], made))
 
     def _forward_and_backward(self, notes: dict[str, Any], *given: tf.Tensor) -> list[tf.Tensor]:
@@ -108,6 +111,11 @@ class CompiledStage:
         for index, variable in enumerate(self.variables, len(inputs)):
             if not variable.trainable:  # Keras may list it as trainable, but a tape does not watch it
                 made[index] = None
+        if self._factors is not None:
+            pairs = zip(self._model.trainable_variables, made[len(inputs) :], strict=True)
+            calls = self._factors.take_calls([variable for variable, gradient in pairs if gradient is not None])
+            with tf.device(self.device):  # as operations of the backward pass, whose inputs are saved or recomputed
+                self.calls = tf.nest.map_structure(lambda each: tf.identity(tf.convert_to_tensor(each)), calls)
         notes |= {"outputs": outputs, "loss": loss, "made": made}
         return outputs
 

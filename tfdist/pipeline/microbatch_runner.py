@@ -64,4 +64,4 @@ class MicrobatchRunner:
                     with passes.after_last(slot.stage):
                         stages.update_metrics_empty()
                 passes.backward(slot.stage, weights[slot.stage])
-        stages.apply(stages.own, [each for k in stages.own for each in passes.take_gradients(k)])
+        passes.update(stages.own)

@@ -1,11 +1,12 @@
 """The forward and backward passes of stages, and the queues between them."""
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import tensorflow as tf
 
+from tfdist.data.batches import count_samples
 from tfdist.pipeline.links import Minibatch
 from tfdist.pipeline.stages import Batch, Stages
 
@@ -14,17 +15,18 @@ State = dict[str, list[list[Any]]]
 
 def no_minibatches(stages: int) -> State:
     """The queues of an empty pipeline."""
-    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back", "sums")}
+    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back", "sums", "factors")}
 
 
 class Passes:
-    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has four queues.
+    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has five queues.
 
     ```
     waiting[k]    the inputs of its next forward passes
     saved[k]      the tensors saved for its backward passes, oldest first
     back[k]       the gradients of its outputs, oldest first
     sums[k]       the gradients of its variables, summed since its last update
+    factors[k]    the same for K-FAC's factors
     ```
     """
 
@@ -50,6 +52,8 @@ class Passes:
             minibatch, saved = stages.forward(k, minibatch, weights)
         self._done[self._busy(k)] = [tensor.op for tensor in minibatch["tensors"].values()]
         self._state["saved"][k].append({"saved": saved, "weights": list(stashed_weights)})
+        if stages.factors is not None:
+            self._state["saved"][k][-1]["samples"] = count_samples([minibatch["targets"], minibatch["tensors"]])
         if k + 1 == len(stages):
             self._ended.append(minibatch)
             if len(self._ended) == self._together:
@@ -65,7 +69,7 @@ class Passes:
         stages, entry = self._stages, self._state["saved"][k].pop(0)
         back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.neighbors.receive_backward()
         with self.after_last(k):
-            back, gradients = stages.backward(k, back, entry["saved"], entry["weights"] or weights)
+            back, gradients, calls = stages.backward(k, back, entry["saved"], entry["weights"] or weights)
         self._done[self._busy(k)] = [gradient.op for gradient in gradients if gradient is not None]
         if k - 1 in stages.own:
             self._state["back"][k - 1].append(back)
@@ -75,11 +79,18 @@ class Passes:
             with stages.device(k):
                 gradients = [None if one is None else one + other for one, other in zip(sums, gradients, strict=True)]
         self._state["sums"][k] = gradients
+        if stages.factors is not None:
+            with stages.device(k):
+                total = stages.factors.add(k, calls, entry["samples"], back["scale"], *self._state["factors"][k])
+            self._state["factors"][k] = [total]
 
-    def take_gradients(self, k: int) -> list[tf.Tensor | None]:
-        """Returns those sums, and starts new ones."""
-        sums, self._state["sums"][k] = self._state["sums"][k], []
-        return sums
+    def update(self, which: Sequence[int], before: Callable[[], None] = lambda: None) -> None:
+        """Updates some stages with those sums, and starts new ones; see `Stages.apply`."""
+        state, factors = self._state, self._stages.factors
+        with nullcontext() if factors is None else factors.updating({k: state["factors"][k].pop() for k in which}):
+            self._stages.apply(which, [each for k in which for each in state["sums"][k]], before)
+        for k in which:
+            state["sums"][k] = []
 
     def _busy(self, k: int) -> int:
         """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for its first message."""

@@ -50,7 +50,7 @@ def update_stage(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: St
 def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks) -> None:
     runner, variables = runner_of(tf.distribute.get_strategy()), [variable for _, variable in pairs]
     exchange, is_local = ReplicaExchange(runner, owners, variables), any(map(wants_local, nested(optimizer)))
-    if not pairs and (is_local or Feature.GLOBAL_CLIPPING in optimizer_features(optimizer)):
+    if not pairs and (is_local or {Feature.GLOBAL_CLIPPING, Feature.KFAC} & optimizer_features(optimizer).keys()):
         message = "With this optimizer, each rank of a pipeline needs a weight that has a gradient: change `balance`."
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, rank=runner.group.rank)
     if owners.is_sharded:

@@ -11,7 +11,9 @@ from typing import Any, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import hide_batch_size
+from tfdist.compatibility import Feature
 from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError
 from tfdist.pipeline.compiled_stage import CompiledStage
@@ -21,8 +23,10 @@ from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, 
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
+from tfdist.pipeline.stage_factors import StageFactors
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stage_update import update_stage
+from tfdist.step.factor_sums import Factors, LayerCalls
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import Jit, run_compiled
 
@@ -39,6 +43,7 @@ class Stages:
     Attributes:
         own: The stages of this process.
         neighbors: The adjacent ranks of a pipeline over ranks.
+        factors: None without K-FAC.
     """
 
     def __init__(self, model: keras.Model) -> None:
@@ -49,12 +54,16 @@ class Stages:
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
         self.neighbors: Any = None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
-        self._compiled = {k: self._compile(k, model._hidden.devices[k], model._hidden.jit) for k in self.own}
+        factors = next((each._microbatch_factors() for each in nested(model.optimizer) if hasattr(each, "sees_layers")), None)
+        self._compiled = {k: self._compile(k, model._hidden.devices[k], model._hidden.jit, factors) for k in self.own}
+        seen = {layer for stage in self._compiled.values() for layer in stage.calls}
+        updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
+        self.factors = None if factors is None else StageFactors(factors, self._runner, self.variables, seen, updates)
         self._like: object = None
 
-    def _compile(self, stage: int, device: str, jit: Jit) -> CompiledStage:
+    def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
         with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback)
-        return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda function: function())
+        return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda run: run(), factors)
 
     def __len__(self) -> int:
         return len(self._cut.parts)
@@ -144,17 +153,18 @@ class Stages:
 
     def backward(
         self, k: int, back: Backward, saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
-    ) -> tuple[Backward, list[tf.Tensor | None]]:
-        """Returns the gradients for the previous stage, and those of stage k's variables."""
+    ) -> tuple[Backward, list[tf.Tensor | None], LayerCalls]:
+        """Returns the gradients for the previous stage, those of stage k's variables, and what K-FAC needs."""
         part, made = self._cut.parts[k], back["tensors"]
-        inputs, gradients = self._compiled[k].backward([made[i] for i in part.gives if i in made], saved, weights, back["share"])
+        given = [made[i] for i in part.gives if i in made]
+        inputs, gradients, calls = self._compiled[k].backward(given, saved, weights, back["share"])
         earlier = {i: made[i] for i in part.carries if i in made}  # an input may need none
         for i, gradient in zip(part.takes, inputs, strict=True):
             if gradient is not None:
                 earlier[i] = earlier[i] + gradient if i in earlier else gradient
         with self.device(k):
             gradients = rescale(self._model.optimizer, gradients, back["scale"])
-        return {**back, "tensors": earlier}, gradients
+        return {**back, "tensors": earlier}, gradients, calls
 
     def apply(self, stages: Sequence[int], gradients: list[tf.Tensor | None], before: Callable[[], None] = lambda: None) -> None:
         """Updates some stages, given the gradients of their variables in order; `before` sets the optimizer's counters."""

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.variables import copies, first_copy, unwrap
+from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import DivergenceError, UnsupportedError
 from tfdist.optimizers.kronecker.blocks import Block
@@ -15,7 +16,8 @@ from tfdist.optimizers.kronecker.inverses import damped_inverses
 from tfdist.optimizers.kronecker.layer_taps import take_uses, Use, weight_of
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.step.components import Updater
-from tfdist.step.runner import runner_of
+from tfdist.step.factor_sums import FactorSums
+from tfdist.step.runner import runner_of, StepRunner
 from tfdist.xla.scopes import outside_xla
 
 _log = logging.getLogger(__name__)
@@ -45,7 +47,8 @@ class Curvature:
             for variable in variables:
                 unwrap(variable).tfdist_slot_of = weight_of(block.layer)
         self._steps = add_zeros([len(blocks)], "steps_of_layers") if blocks else None
-        self._owned: list[Block] = []
+        self.blocks, self._owned = blocks, list[Block]()
+        self.staged: FactorSums | None = None  # while a pipeline updates
 
     def update(
         self,
@@ -60,31 +63,39 @@ class Curvature:
 
         `given` holds the indices of the variables that have gradients, and `every_steps` the intervals of the two updates.
         """
-        updater = _updater(distribution)
-        uses = {block: take_uses(block.layer) for block in self._variables if block.kernel in given}
-        seen = {block: found for block, found in uses.items() if found and all(found) and _is_per_sample(block, found, uses)}
-        _check_seen(list(uses), list(seen))
-        owners = zip(seen, _owners(list(seen), updater), strict=True)
-        self._owned = [block for block, owner in owners if owner in (None, updater.place)]
+        updater, staged, blocks = _updater(distribution), self.staged, [block for block in self.blocks if block.kernel in given]
+        uses = _recorded_uses(blocks) if staged is None else {}
+        seen = list(uses) if staged is None else [block for block in blocks if block.kernel in staged.sums]
+        unseen = ", ".join(block.name for block in blocks if block not in seen)
+        if unseen:
+            _log.warning("K-FAC skips layers in loops or branches, and position embeddings: %s get plain gradients.", unseen)
+        if staged is None or staged.owned is None:
+            self._owned = [
+                block for block, owner in zip(seen, _owners(seen, updater), strict=True) if owner in (None, updater.place)
+            ]
+        else:
+            self._owned = [block for block in seen if block.kernel in staged.owned]
+        stepped = [block.kernel for block in seen] if staged is None else staged.stepped
+        if not stepped:
+            return
+        steps = self.steps()
+        _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
         if not seen:
             return
         with tf.init_scope():
             for variable in (variable for variables in self._variables.values() for variable in variables):
                 updater.release_slot(unwrap(variable))
-        is_seen = tf.constant([float(block in seen) for block in self._variables])
-        steps = first_copy(unwrap(self._steps)).read_value()
-        _assign(self._steps, steps + is_seen)
 
         def is_due(every: int) -> tf.Tensor:
-            return tf.reduce_any((steps % every == 0) & (is_seen > 0))
+            return tf.reduce_any((steps % every == 0) & [block in seen for block in self.blocks])
 
         def update_factors() -> None:
             decays = tf.unstack(tf.minimum(decay, 1 - 1 / (tf.math.ceil(steps / every_steps[0]) + 1)))
             block_decays = {block: part for block, part in zip(self._variables, decays, strict=True) if block in seen}
-            self._update_factors(distribution, seen, loss_scale, block_decays)
+            self._update_factors(runner_of(distribution), self._totals(distribution, seen, uses, loss_scale), block_decays)
 
         tf.cond(is_due(every_steps[0]), update_factors, lambda: None)
-        tf.cond(is_due(every_steps[1]), lambda: self._update_inverses(distribution, list(seen), damping), lambda: None)
+        tf.cond(is_due(every_steps[1]), lambda: self._update_inverses(distribution, seen, damping), lambda: None)
 
     def precondition(self, gradients: Mapping[int, Gradient]) -> tuple[dict[Block, Gradient], tf.Tensor]:
         """Returns the preconditioned matrices of this rank's layers, and their total inner product with the gradients.
@@ -98,34 +109,57 @@ class Curvature:
             found = [gradients[i] if i in gradients else tf.zeros(block.shapes[1][0] * block.shapes[1][1]) for i in indices]
             first, second = (tf.convert_to_tensor(unwrap(inverse)) for inverse in self._variables[block][2:])
             new[block], product = block.precondition(found, (first, second))
-            products.append(product)
+            if self.staged is None or block.kernel not in self.staged.uncounted:
+                products.append(product)
         return new, tf.add_n(products)
 
     def factors(self, block: Block) -> list[tf.Tensor]:
         """A and G of a layer."""
         return [first_copy(unwrap(factor)).read_value() for factor in self._variables[block][:2]]
 
-    def _update_factors(
-        self, distribution: tf.distribute.Strategy, uses: Uses, loss_scale: tf.Tensor, decays: Mapping[Block, tf.Tensor]
-    ) -> None:
-        runner, sums, owners = runner_of(distribution), list[list[tf.Tensor]](), _owners(list(uses), _updater(distribution))
-        for block, replica_uses in uses.items():
-            pairs = zip(replica_uses, runner.context.gradient_weights(), strict=True)
-            found = [[fold(each) for each in block.sums(calls, share / loss_scale)] for calls, share in pairs]
-            sums += map(list, zip(*found, strict=True))
-        # Samples are counted at the last layer: others may have locations folded into their first axis.
-        counts = [tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in list(uses.values())[-1]]
-        sum_owners = [owner for owner in owners for _ in range(3) if owner is not None]
-        if sum_owners:
-            totals, (samples,) = runner.all_reduce(sums, sum_owners), runner.all_reduce([counts])
+    def steps(self) -> tf.Tensor:
+        """The step count of each layer."""
+        return tf.zeros([0]) if self._steps is None else first_copy(unwrap(self._steps)).read_value()
+
+    def sum_products(self, distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
+        """Sums the inner product over the ranks that each preconditioned some layers; called in cross-replica context."""
+        if self.staged is None and not _updater(distribution).is_partitioned:
+            return value
+        # A rank without layers has a constant, which an all-reduce may overwrite.
+        own = distribution.experimental_local_results(value)[0] + tf.minimum(tf.reduce_sum(self.steps()), 0)
+        return _updater(distribution).sum_over_owners(own) if self.staged is None else self.staged.sum_products(own)
+
+    def _totals(
+        self, distribution: tf.distribute.Strategy, blocks: list[Block], uses: Uses, loss_scale: tf.Tensor
+    ) -> list[tf.Tensor]:
+        """The three sums of each layer over all replicas, which only its owner may get, and then the number of samples."""
+        runner, staged, sums = runner_of(distribution), self.staged, list[list[tf.Tensor]]()
+        if staged is not None:
+            sums, counts = [[term] for block in blocks for term in staged.sums[block.kernel]], [staged.samples]
+            if staged.owned is not None:
+                return [each[0] for each in (*sums, counts)]
         else:
-            *totals, samples = runner.all_reduce([*sums, counts])
-        for number, block in enumerate(uses):
+            for block in blocks:
+                pairs = zip(uses[block], runner.context.gradient_weights(), strict=True)
+                found = [[fold(each) for each in block.sums(calls, share / loss_scale)] for calls, share in pairs]
+                sums += map(list, zip(*found, strict=True))
+            # Samples are counted at the last layer: others may have locations folded into their first axis.
+            counts = [tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in uses[blocks[-1]]]
+        owners = [owner for owner in _owners(blocks, _updater(distribution)) for _ in range(3) if owner is not None]
+        if owners and not runner.group.is_isolated:
+            return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]
+        return runner.all_reduce([*sums, counts])
+
+    def _update_factors(self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]) -> None:
+        # The gradients are those of a mean over the samples: in a local step, over this rank's.
+        totals = [total * totals[-1] ** 2 if index % 3 == 1 and total is not None else total for index, total in enumerate(totals)]
+        if runner.group.is_isolated:
+            totals = split(runner.sync.sum_over_peers(join(totals)), totals)
+        for number, block in enumerate(decays):
             inputs, gradients, locations = totals[3 * number : 3 * number + 3]
-            if inputs is None:
+            if block not in self._owned:
                 continue
-            # The gradients are those of a mean over the samples.
-            batch = unfold(inputs, block.shapes[0]) / samples, unfold(gradients, block.shapes[1]) * samples**2 / locations
+            batch = unfold(inputs, block.shapes[0]) / totals[-1], unfold(gradients, block.shapes[1]) / locations
             for factor, new in zip(self._variables[block], batch, strict=False):
                 old = first_copy(unwrap(factor)).read_value()
                 averaged = decays[block] * old + (1 - decays[block]) * new
@@ -165,13 +199,6 @@ class Curvature:
         return [tf.ensure_shape(inverse, shape) for inverse, shape in zip(inverses, block.shapes, strict=True)]
 
 
-def sum_over_owners(distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-    """Sums a value over the ranks that each preconditioned some layers; called in cross-replica context."""
-    if not _updater(distribution).is_partitioned:
-        return value
-    return _updater(distribution).sum_over_owners(distribution.experimental_local_results(value)[0])
-
-
 def _updater(distribution: tf.distribute.Strategy) -> Updater:
     """The updater in effect; in a custom training loop every rank updates all variables."""
     return runner_of(distribution).updater if current_call() is not None else Updater()
@@ -188,16 +215,16 @@ def _is_per_sample(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:
     return len(block.shapes[0]) == 3 or uses[0][0].inputs.shape[0] == last[0][0].inputs.shape[0]
 
 
-def _check_seen(blocks: list[Block], seen: list[Block]) -> None:
+def _recorded_uses(blocks: list[Block]) -> Uses:
+    uses = {block: take_uses(block.layer) for block in blocks}
+    seen = {block: found for block, found in uses.items() if found and all(found) and _is_per_sample(block, found, uses)}
     if blocks and not seen:
         raise UnsupportedError(
             "K-FAC recorded no inputs and output gradients of layers: create the optimizer first; then call the model, compute "
             "the gradients and apply them in one function.",
             layer=blocks[0].name,
         )
-    unseen = [block.name for block in blocks if block not in seen]
-    if unseen:
-        _log.warning("K-FAC skips layers in loops or branches, and position embeddings: %s get plain gradients.", ", ".join(unseen))
+    return seen
 
 
 def _assign(variable: tf.Variable, value: tf.Tensor) -> None:

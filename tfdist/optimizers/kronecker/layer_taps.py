@@ -69,7 +69,9 @@ def weight_of(layer: keras.layers.Layer) -> tf.Variable:
     """A layer's kernel, or its embeddings; None if it is not built."""
     names = ("_embeddings", "embeddings") if isinstance(layer, keras.layers.Embedding) else ("_kernel", "kernel")
     weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
-    return getattr(weight, "_value", None) if KERAS_3 else weight  # `value` would be a copy in half precision within a call
+    if not KERAS_3:
+        return getattr(weight, "tfdist_variable", weight)  # a pipeline substitutes tensors
+    return getattr(weight, "_value", None)  # `value` would be a copy in half precision within a call
 
 
 def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:

@@ -44,6 +44,7 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
                 weight = values[id(found)]
                 # A layer in half precision reads its variable in that type.
                 attributes[name] = tf.cast(weight, layer.compute_dtype) if hasattr(found, "_should_cast") else weight
+                attributes[name].tfdist_variable = found
         losses = attributes.get("_callable_losses")
         if losses:
             changed.append((attributes, "_callable_losses", losses))

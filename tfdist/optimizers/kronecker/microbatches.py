@@ -1,0 +1,52 @@
+"""K-FAC's side of a pipeline."""
+
+import contextlib
+from collections.abc import Collection, Iterator, Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.variables import unwrap
+from tfdist.optimizers.kronecker.curvature import Curvature, fold
+from tfdist.optimizers.kronecker.layer_taps import take_uses, Use, weight_of
+from tfdist.step.factor_sums import FactorSums, LayerCalls
+
+
+class MicrobatchFactors:
+    """Implements `Factors`."""
+
+    def __init__(self, curvature: Curvature, every_steps: int) -> None:
+        self._curvature, self._every_steps = curvature, every_steps
+        self._blocks = {block.kernel: block for block in curvature.blocks}
+        self.weights = {
+            index: [weight_of(block.layer), *([] if block.bias is None else [unwrap(block.layer.bias)])]
+            for index, block in self._blocks.items()
+        }
+
+    def take_calls(self, variables: Sequence[tf.Variable]) -> LayerCalls:
+        trained, calls = {id(unwrap(variable)) for variable in variables}, LayerCalls()
+        for index, block in self._blocks.items():
+            uses = [use for each in take_uses(block.layer) for use in each]
+            if uses and id(self.weights[index][0]) in trained and (len(block.shapes[0]) == 3 or _is_per_sample(uses[0].inputs)):
+                calls[index] = [(use.inputs, use.gradient) for use in uses]
+        return calls
+
+    def is_due(self, layers: Collection[int]) -> tf.Tensor:
+        return tf.reduce_any((self._curvature.steps() % self._every_steps == 0) & [index in layers for index in self._blocks])
+
+    def sums(self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor) -> list[tf.Tensor]:
+        block = self._blocks[layer]
+        found = block.sums([Use(*call) for call in calls], 1 / loss_scale) if calls else map(tf.zeros, [*block.shapes, []])
+        return list(map(fold, found))
+
+    @contextlib.contextmanager
+    def using(self, sums: FactorSums) -> Iterator[None]:
+        self._curvature.staged = sums
+        try:
+            yield
+        finally:
+            self._curvature.staged = None
+
+
+def _is_per_sample(indices: tf.Tensor) -> bool:
+    """False for the positions of a position embedding. A stage is traced for any batch size."""
+    return indices.shape[0] is None and indices.op.type != "Range"
