@@ -14,7 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_microbatches import Accumulating, sgd
+from tests.pipeline.test_microbatches import Accumulating, AccumulatingAdam, sgd
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, reset
 from tests.pipeline.test_prediction import tanh_chain
 from tests.references import once
@@ -92,8 +92,6 @@ def test_replicas_of_a_stage_shard_its_optimizer():
     model = staged(strategy, lambda: LossScaleOptimizer(inner(), 4.0, 3), "gpipe", (2, 2), tied, jit_compile=True)
     assert_close(trained(model, state, data=data, batch_size=5), expected)
     assert state.size == 42 + [36, 6, 6, 1][strategy.rank]  # all have that of the tied layer
-    with refused(IncompatibleFeaturesError, weight_prediction="spectrain", sharding=True):
-        trained(staged(strategy, sgd, "spectrain"))
     assert_close(resumed(staged(strategy, sgd, "stash")), drained(2, "stash", [(0, 3), (3, 7)] * 2))
 
 
@@ -113,6 +111,18 @@ def test_whole_pipelines_shard_their_optimizer():
     assert strategy.extended.group.all_gather_stacked(np.array(state.size)).sum() == 49
     model = staged(strategy, lambda: GradientAccumulation(sgd(), 2), "stash")
     assert_close(trained(model), Accumulating(2, "stash", 4).trained(INTERLEAVED, 2))
+
+
+@on_ranks(FOUR, Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
+def test_owners_of_the_optimizer_state_predict_the_weights():
+    """In whole pipelines, the first kernel is split by rows."""
+
+    def adam():
+        return GradientAccumulation(keras.optimizers.Adam(0.01, beta_2=0.99, epsilon=1e-4), 2)
+
+    strategy = tfdist.HierarchicalStrategy(pipelined=int(os.environ.get("OMPI_COMM_WORLD_SIZE", "2")) // 2, shard_optimizer=True)
+    assert_close(trained(staged(strategy, adam, "spectrain")), AccumulatingAdam(2, "spectrain", 4).trained(INTERLEAVED, 2))
+    assert_close(resumed(staged(strategy, sgd, "spectrain")), drained(2, "spectrain", [(0, 3), (3, 7)] * 2))
 
 
 @on_ranks(Layout(2, 2, "mpi"))

@@ -9,8 +9,11 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import unwrap
+from tfdist.compatibility import Feature
 from tfdist.pipeline.counters import Counters
 from tfdist.pipeline.in_flight import InFlight
+from tfdist.pipeline.layers.keras_versions import step_number
 from tfdist.pipeline.passes import no_minibatches, Passes, State
 from tfdist.pipeline.prediction import predict_weights, smoothed_update
 from tfdist.pipeline.schedule import (
@@ -23,6 +26,7 @@ from tfdist.pipeline.schedule import (
     step_passes,
 )
 from tfdist.pipeline.stages import Batch, shard_of, Stages
+from tfdist.step.runner import runner_of
 
 Rounds = tuple[tuple[Pass, ...], ...]
 
@@ -32,6 +36,7 @@ class AsyncRunner:
 
     def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, microbatches: int, schedule: str) -> None:
         self._stages, self._counters, self._count = stages, Counters(optimizer), microbatches
+        self._optimizer = optimizer
         self._is_stash, self._accumulates = schedule == "stash", microbatches > 1 or self._counters.accumulates
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
         self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
@@ -96,7 +101,16 @@ class AsyncRunner:
         """Traces several rounds, so that a stage may start the next while others are still in this one."""
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
         stages, running, shards = self._stages, Passes(self._stages, state), self._stages.shard(batches) if batches else []
-        own, last, weights_of = stages.own, len(stages) - 1, functools.cache(functools.partial(self._weights, start, first))
+        own, last, updates_of = stages.own, len(stages) - 1, functools.cache(functools.partial(self._updates, start, first))
+
+        @functools.cache
+        def weights_of(k: int, applied: int, horizon: int) -> list[tf.Tensor]:
+            if self._update is None or not horizon or not stages.variables[k]:
+                return stages.read(k)
+            steps = self._counters.updates_within(start, first + applied, horizon)
+            with stages.device(k):
+                return predict_weights(stages.read(k), updates_of(self._update, k, applied), steps)
+
         for number, active in enumerate(passes):
             if shards:
                 batch, share = shards[number // self._count]
@@ -128,11 +142,20 @@ class AsyncRunner:
             return each.batch - each.applied
         return (self._staleness.forward if each.direction == FORWARD else self._staleness.backward)[each.stage]
 
-    def _weights(self, start: tf.Tensor, first: tf.Tensor, k: int, applied: int, horizon: int) -> list[tf.Tensor]:
-        weights = self._stages.read(k)
-        if self._update is None or not horizon:
-            return weights
+    def _updates(
+        self, start: tf.Tensor, first: tf.Tensor, update: Callable[[tf.Variable], tf.Tensor], k: int, applied: int
+    ) -> list[tf.Tensor]:
+        """The updates that stage k is about to repeat; if its optimizer state is sharded, they are all-gathered."""
+        updater = runner_of(tf.distribute.get_strategy()).updater
         self._counters.set(start, first + applied)  # Adam's bias correction reads the step count
-        steps = self._counters.updates_within(start, first + applied, horizon)
-        with self._stages.device(k):
-            return predict_weights(weights, [self._update(variable) for variable in self._stages.variables[k]], steps)
+        if Feature.SHARDING not in updater.features:
+            return list(map(update, self._stages.variables[k]))
+        with tf.init_scope():  # this may run before the first update is traced
+            updater.release(self._optimizer)
+        variables = {id(unwrap(variable)): variable for variable in self._stages.variables[k]}
+        # The step count orders this all-gather with those of updates in branches, which TensorFlow would run concurrently.
+        with tf.control_dependencies([step_number(self._optimizer)]):
+            updates = updater.from_owners(list(map(unwrap, variables.values())), lambda each: update(variables[id(each)]))
+        with tf.control_dependencies(updates):
+            self._counters.set(start, first + applied)
+        return updates
