@@ -9,16 +9,20 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
-from tfdist._compat.optimizers.capabilities import scales_loss, wants_local
+from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wants_local
 from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
+from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
+from tfdist.integration.optimizers.accumulation import checking_updates
 from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.step.runner import runner_of
 from tfdist.xla.scopes import outside_xla
+
+_Step = Callable[[list[Gradient]], None]
 
 
 def set_global_policy(policy: str) -> None:
@@ -56,7 +60,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     All replicas of all ranks skip a step together. Keras 3 checks only the first replica's gradients, so an infinity on another
     replica reaches the weights. If the inner optimizer does not all-reduce every batch (`DGC`, accumulation), the replicas
     all-reduce a flag that says whether their gradients are finite, and a skipped step leaves no trace in its state. With
-    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it again.
+    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it again; with accumulation too,
+    G is that of a whole update, which counts as one step.
 
     Args:
         inner_optimizer: Any Keras optimizer.
@@ -120,6 +125,22 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         # In a local step, the sync policy may delay the gradients or add to them.
         is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
         gradients = [self.unscale(gradient) for gradient in gradients] if is_isolated else gradients
+        apply = apply_local if local else apply_reduced
+
+        def step(values: list[Gradient]) -> None:
+            apply(self.inner_optimizer, values if is_isolated else [self.unscale(value) for value in values], variables)
+
+        if local and is_isolated and Feature.STALE_GRADIENTS in runner_of(strategy).features and accumulates(self):
+            with checking_updates(self._step_if_finite):  # ranks would wait in every batch to agree on skipping it
+                step(gradients)
+        else:
+            self._step_if_finite(gradients, variables, step, local=local, summed=summed)
+
+    def _step_if_finite(
+        self, gradients: list[Gradient], variables: list[tf.Variable], step: _Step, *, local: bool = False, summed: bool = False
+    ) -> None:
+        strategy = tf.distribute.get_strategy()
+        is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
         staleness = runner_of(strategy).sync.staleness if is_isolated else 0
         values = gradients if local or summed else all_reduce_gradients(gradients, variables)
         context = tf.distribute.get_replica_context()
@@ -131,9 +152,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
             total = runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
-            tf.cond(
-                good, lambda: self._apply_step(distribution, values, variables, local, is_isolated), lambda: self._skip(staleness)
-            )
+            tf.cond(good, lambda: self._apply_step(distribution, values, step), lambda: self._skip(staleness))
             if KERAS_3:  # Keras 2 unscales gradients before the all-reduce
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
@@ -154,19 +173,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         # A closure hides it from variable tracking, so that saved files match those of Keras's class.
         self._skipped: Callable[[], tf.Variable] = lambda: skipped
 
-    def _apply_step(
-        self,
-        distribution: tf.distribute.Strategy,
-        values: list[Gradient],
-        variables: list[tf.Variable],
-        local: bool,
-        unscaled: bool,
-    ) -> tf.Tensor:
-        apply = apply_local if local else apply_reduced
-
-        def step(values: list[Gradient]) -> None:
-            apply(self.inner_optimizer, values if unscaled else [self.unscale(value) for value in values], variables)
-
+    def _apply_step(self, distribution: tf.distribute.Strategy, values: list[Gradient], step: _Step) -> tf.Tensor:
         distribution.extended.call_for_each_replica(step, args=(values,))
         scale, count = self.scale_variable, self.good_steps
         steps = count.read_value() + 1

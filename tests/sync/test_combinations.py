@@ -88,8 +88,29 @@ def test_overflows_in_flight_halve_the_loss_scale_once():
     with between_hosts():
         model = train_and_resume("late", sync, lambda: LossScaleOptimizer(sgd(), 64.0), **settings)
     assert (model.optimizer.scale, int(model.optimizer.iterations.numpy())) == (16, 14 - 6)
-    with refused(IncompatibleFeaturesError, stale_gradients=..., loss_scaling=..., accumulation=...):
-        train(sync, lambda: LossScaleOptimizer(GradientAccumulation(sgd(), 2)))
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_a_stale_accumulated_update_is_skipped_as_a_whole():
+    sync, (x, y) = BoundedStaleness(1), (each[:48] for each in overflowing(9))
+    kernel, velocity, sent = np.ones((6, 1)), 0, np.zeros((6, 1))
+    for rows in 2 * list(np.arange(48).reshape(3, 16)):
+        arrived, sent = sent, None if 9 in rows else 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / 16
+        if arrived is not None:
+            velocity = 0.5 * velocity - 0.1 * arrived
+            kernel = kernel + velocity
+
+    def linear():
+        return keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+
+    def check(inner, **settings):
+        model = train(sync, lambda: LossScaleOptimizer(inner(), 64.0), linear, data=(x, y), **settings)
+        np.testing.assert_allclose(model.get_weights()[0], kernel, atol=1e-5)
+        assert model.optimizer.scale == 16
+
+    check(lambda: GradientAccumulation(sgd(), 2), **XLA)
+    if keras.__version__ >= "3":
+        check(lambda: sgd(gradient_accumulation_steps=2, clipnorm=100.0))
 
 
 @on_ranks(Layout(2, 2, "mpi"))

@@ -73,12 +73,12 @@ class GradientAccumulation(Wrapper):
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         reduces = accumulates_reduced(self, tf.distribute.get_strategy())
-        apply = apply_reduced if reduces else apply_local
         accumulate(
             all_reduce_gradients(gradients, variables) if reduces else gradients,
+            variables,
             [self.slot("accumulated", variable) for variable in variables],
             self._next_batch,
-            lambda means: apply(self.inner_optimizer, means, variables),
+            lambda means, are_reduced: (apply_reduced if are_reduced else apply_local)(self.inner_optimizer, means, variables),
             are_reduced=reduces,
         )
 

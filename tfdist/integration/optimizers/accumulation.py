@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import contextvars
+from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.applying import is_given_reduced
+from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist.comm.process_group import is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.state.placement import ACCUMULATED, set_placement
 from tfdist.state.training_state import reduces_every_batch
 from tfdist.step.runner import runner_of
+
+UpdateCheck = Callable[[list[Gradient], list[tf.Variable], Callable[[list[Gradient]], None]], None]
+"""Reduces the gradients of some variables, and passes them to a step or skips it; called in each replica."""
+_check: contextvars.ContextVar[UpdateCheck | None] = contextvars.ContextVar("tfdist_update_check", default=None)
+
+
+@contextlib.contextmanager
+def checking_updates(check: UpdateCheck) -> Iterator[None]:
+    """In here, this replica's accumulated gradients pass through `check`."""
+    token = _check.set(check)
+    try:
+        yield
+    finally:
+        _check.reset(token)
 
 
 def accumulates_reduced(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> bool:
@@ -25,17 +41,19 @@ def accumulates_reduced(optimizer: keras.optimizers.Optimizer, strategy: tf.dist
 
 def accumulate(
     gradients: list[Gradient],
+    variables: list[tf.Variable],
     accumulators: list[tf.Variable],
     next_batch: Callable[[], tuple[tf.Tensor, tf.Tensor]],
-    step: Callable[[list[Gradient]], None],
+    step: Callable[[list[Gradient], bool], None],
     *,
     are_reduced: bool = False,
 ) -> None:
     """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets them; called in each replica.
 
     `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches. If the gradients
-    `are_reduced`, the accumulators stay replicated.
+    `are_reduced`, the accumulators stay replicated. `step` is told whether the means are reduced.
     """
+    check = _check.get()
     if not are_reduced:
         set_placement(accumulators, ACCUMULATED)
 
@@ -45,7 +63,10 @@ def accumulate(
 
     def finish(values: list[Gradient], batches: tf.Tensor) -> None:
         means = [(tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype) for s, v in zip(accumulators, values, strict=True)]
-        step(means)
+        if check is None:
+            step(means, are_reduced)
+        else:
+            check(means, variables, lambda reduced: step(reduced, True))
         for total in accumulators:
             total.assign(tf.zeros_like(total))
 
@@ -82,12 +103,17 @@ def accumulate_in_keras(
         optimizer._apply_weight_decay(variables)
         optimizer._backend_update_step(means, variables, optimizer.learning_rate)
 
+    def update(means: list[Gradient], are_reduced: bool) -> None:
+        with given_reduced(optimizer) if are_reduced else contextlib.nullcontext():
+            before(optimizer, means, variables, step)
+
     accumulators = [optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value for variable in variables]
     accumulate(
         gradients,
+        variables,
         accumulators,
         lambda: ((optimizer._iterations + 1) % steps == 0, steps),
-        lambda means: before(optimizer, means, variables, step),
+        update,
         are_reduced=is_given_reduced(optimizer) and accumulates_reduced(optimizer, tf.distribute.get_strategy()),
     )
     if optimizer.use_ema:
