@@ -2,16 +2,21 @@
 
 import os
 import signal
+from unittest import mock
 
 import keras
 import numpy as np
 import pytest
 
 import tfdist
+from tests.elastic.test_features import Churn, distribute, JOB
 from tests.elastic.test_fit import Slow, some_rows
 from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
 from tests.training import assert_equal_on_all_ranks
-from tfdist.sync import DiLoCo, LocalSGD
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.state.placement import placement_of
+from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
@@ -112,3 +117,100 @@ def test_a_worker_joins_before_the_start_step():
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_a_worker_joins_after_the_start_step():
     check_joining(start_step=2)
+
+
+class MidRoundChurn(Churn):
+    """Kills rank 1 within a round, and records the kernel before and after each step of the last epoch."""
+
+    def __init__(self):
+        super().__init__()
+        self.before, self.after = [], []
+
+    def on_train_batch_begin(self, batch, logs=None):
+        if (self.epoch, batch, this_rank()) == (2, 1, 1):
+            os.kill(os.getpid(), signal.SIGKILL)
+        self.before = [*self.before[-7:], self.model.get_weights()[0]]
+
+    def on_train_batch_end(self, batch, logs=None):
+        self.after = [*self.after[-7:], self.model.get_weights()[0]]
+        super().on_train_batch_end(batch)
+
+    def on_epoch_end(self, epoch, logs=None):
+        strategy = self.model.distribute_strategy
+        outer = [each.numpy() for each in strategy.extended.runner.sync.variables()]
+        assert_equal_on_all_ranks(strategy, [*self.model.get_weights(), *outer])
+
+    def applied(self, step):
+        """The gradient that momentum SGD was given."""
+        change = np.subtract(self.after, self.before)
+        return (0.5 * change[step - 1] - change[step]) / 0.05
+
+
+def gradient(rows):
+    x, y = some_rows(96)
+    return x[rows].T @ y[rows] / len(rows)
+
+
+def train_with_churn(sync, atol, callbacks=(), jit=False, **options):
+    """Gradients do not depend on the weights, so `atol` bounds what the failure costs."""
+    strategy, churn = distribute(sync=sync, **options), MidRoundChurn()
+    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+    optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05, 0.5))
+    model.compile(optimizer, lambda y, output: keras.ops.sum(y * output, -1), jit_compile=jit)
+    with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
+        model.fit(*some_rows(96), 12, 4, 0, [churn, *callbacks], shuffle=False)
+    assert_equal_on_all_ranks(strategy, [each.numpy() for each in optimizer.variables])
+    expected = sum(-0.1 * (1 - 0.5 ** (32 - step)) * gradient(BATCHES[step % 8]) for step in range(32))
+    np.testing.assert_allclose(model.get_weights()[0], expected, atol=atol)
+    return strategy, churn
+
+
+def check_hosts(callbacks=(), **options):
+    sync, callbacks = LocalSGD(4, scope="hosts"), [*callbacks, CheckpointAndResume("saved", every_steps=3)]
+    strategy, churn = train_with_churn(sync, 0.1, callbacks, most=4, per_host=2, **options)
+    rows = BATCHES[:, :4] if strategy.rank == 0 else BATCHES[:, 4:]
+    for step in range(1, 8):
+        np.testing.assert_allclose(churn.applied(step), gradient(rows[step]), atol=1e-5)
+    np.testing.assert_array_equal(*strategy.extended.group.all_gather_stacked(np.array(churn.after))[1:])
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
+def test_the_ranks_of_a_host_step_together_again():
+    check_hosts()
+
+
+@on_ranks(Layout(3, 2, "tensorflow", lost=(1,), most=4))
+def test_a_host_replaces_a_lost_shard_with_that_of_another():
+    class Sharded(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            held = [placement_of(each.value).is_whole for each in self.model.optimizer.inner_optimizer.momentums]
+            assert epoch < 3 or held == {0: [True, True], 2: [True, False], 3: [False, True]}[this_rank()]
+
+    check_hosts([Sharded()], jit=True, shard_optimizer="hosts")
+
+
+@on_ranks(JOB)
+def test_fragments_stream_again():
+    sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
+    _, churn = train_with_churn(sync, 0.1, [CheckpointAndResume("saved", every_steps=3)], compression="int8")
+    assert churn.sizes[-20] == 3, "the worker has not joined within the epoch"
+    sent = churn.after[1]  # after two steps; its mean is applied after four
+    mean = churn.model.distribute_strategy.extended.group.all_gather_stacked(sent).mean(0)
+    np.testing.assert_allclose(churn.before[4], mean + churn.after[3] - sent, atol=1e-3)
+
+
+def check_stale(**options):
+    _, churn = train_with_churn(BoundedStaleness(1), 0.2, **options)
+    for step in range(1, 8):
+        np.testing.assert_allclose(churn.applied(step), gradient(BATCHES[step - 1]), atol=1e-5)
+
+
+@on_ranks(JOB)
+def test_stale_gradients_are_those_of_all_ranks_again():
+    check_stale(jit=True, callbacks=[CheckpointAndResume("saved", every_steps=3)])
+
+
+@on_ranks(JOB)
+def test_stale_gradients_under_horovod():
+    pytest.importorskip("horovod")
+    check_stale(communicator="horovod")

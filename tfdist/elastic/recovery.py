@@ -23,6 +23,7 @@ from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.reducers.background import BackgroundReducer
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.selection import Planner
@@ -34,7 +35,7 @@ from tfdist.elastic.departures import Departures
 from tfdist.elastic.precompile import precompile
 from tfdist.elastic.replay import ReplayableStep, Transaction
 from tfdist.elastic.residuals import Residuals
-from tfdist.elastic.retry import Retrier
+from tfdist.elastic.retry import Operation, Retrier
 from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
@@ -73,6 +74,8 @@ class ElasticRecovery(ScriptProgress):
         # A backend without a transport has its own all-reduce.
         self._planner = Planner(communicator, algorithm) if communicator.backend.transport is not None else None
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
+        self._subgroups: list[ElasticSubgroup] = []
+        self._repair: Callable[[], None] = lambda: None
         self._callback: JoinCallback | None = None
         self._awaits_state = self._has_stepped = self._precompiles = False
         self.num_retraces = 0
@@ -106,7 +109,34 @@ class ElasticRecovery(ScriptProgress):
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=True, residuals=self._residuals))
         if not pending:  # workers can join only while all ranks have the same weights
             self._retrier.admit()
+            self.repair()
+        self._runner.updater.before_step()
         return step()
+
+    def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup:
+        subgroup = ElasticSubgroup(self.members.mesh, self._group, by_host=by_host)
+        self._subgroups, self._repair = [*self._subgroups, subgroup], repair
+        if not self.is_joining:
+            subgroup.connect()
+        return subgroup
+
+    def needs_repair(self, *, or_will: bool = False) -> bool:
+        def vote() -> bool:
+            broken = self._coordinator.barrier("check for lost ranks", any(each.is_broken for each in self._subgroups))
+            return broken > 0 or (or_will and (self.has_join_requests() or self._coordinator.is_any_preempted))
+
+        return bool(self._subgroups) and self._retrier.run(Operation(vote))
+
+    def repair(self) -> None:
+        def reconnect() -> None:
+            self._end_if_too_few()
+            self._repair()
+            self._runner.updater.rebalance(is_leaving=False)
+            for subgroup in self._subgroups:
+                subgroup.connect()
+
+        while self.needs_repair():  # a rank that misses the end of one is broken again
+            self.commit(reconnect, list)
 
     def _train_step(self, step: Callable[[], object], model: keras.Model) -> object:
         """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are of another step then."""
@@ -182,6 +212,8 @@ class ElasticRecovery(ScriptProgress):
         return self._coordinator.has_join_requests
 
     def stop(self) -> None:
+        for subgroup in self._subgroups:
+            subgroup.stop()
         if self._planner is not None:
             self._reducer.stop()
 

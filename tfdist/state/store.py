@@ -82,7 +82,9 @@ class StateStore:
     def load_state_dict(self, model: keras.Model, checkpoint: Checkpoint) -> StateDict:
         """Continues from a saved `state_dict`, on any number of ranks and with built optimizers; returns all but the variables."""
         group, state = self._group, {}
-        load_variables(model, checkpoint, group, keeps_local_state=any(each.has_local_state for each in self._providers.values()))
+        is_local = any(each.has_local_state for each in self._providers.values())
+        has_local_steps = any(getattr(each, "has_local_steps", False) for each in self._providers.values())
+        load_variables(model, checkpoint, group, keeps_local_state=is_local, has_local_steps=has_local_steps)
         for name, shape in checkpoint.shapes.items():
             if name.startswith(RESIDUAL_PREFIX):
                 total = checkpoint.sum_rows(name, range(group.rank, shape[0], group.size), range(math.prod(shape[1:])))

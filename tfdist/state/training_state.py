@@ -89,9 +89,11 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
                 build(each, weights)
 
 
-def load_variables(model: keras.Model, checkpoint: Checkpoint, group: ProcessGroup, *, keeps_local_state: bool) -> None:
+def load_variables(
+    model: keras.Model, checkpoint: Checkpoint, group: ProcessGroup, *, keeps_local_state: bool, has_local_steps: bool
+) -> None:
     """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable at a time."""
-    reducing = [each for each in optimizers_of(model) if reduces_every_batch(each, group, has_local_steps=keeps_local_state)]
+    reducing = [each for each in optimizers_of(model) if reduces_every_batch(each, group, has_local_steps=has_local_steps)]
     reduced = {id(slot) for each in reducing for slot in accumulators_of(each)}
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
@@ -138,6 +140,8 @@ def load_variable(
     else:
         rows = range(checkpoint.shapes[name][0])
         is_by_host = saved_as is PER_RANK and isinstance(placement, Owned)
+        if saved_as is PER_RANK and group.global_world.is_elastic and len(rows) != group.size:  # it shards only in the first step
+            is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
         own, count = (_host_index(group), group.world.topology.num_hosts) if is_by_host else (group.rank, group.size)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
         values = checkpoint.sum_rows(name, rows if is_mean else rows[own::count], span, convert)

@@ -76,4 +76,5 @@ class BoundedStaleness(Sync):
 
     @property
     def features(self) -> Features:
-        return {**super().features, **dict.fromkeys((Feature.BACKGROUND_SYNC, Feature.STALE_GRADIENTS), type(self).__name__)}
+        own = dict.fromkeys((Feature.BACKGROUND_SYNC, Feature.STALE_GRADIENTS), type(self).__name__)
+        return {**super().features, **own, Feature.STATEFUL_SYNC: None}

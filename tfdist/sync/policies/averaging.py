@@ -91,7 +91,7 @@ class WeightAveraging(LocalStepPolicy):
 
     def _localize_slots(self) -> None:
         for slot in self._slots():
-            if isinstance(placement := placement_of(slot), Owned):
+            if isinstance(placement := placement_of(slot), Owned) and not self._runner.recovery.is_elastic:
                 placement.key = PER_RANK.key  # its owners on different hosts have different values
             elif placement is REPLICATED:
                 set_placement([slot], PER_RANK)
@@ -138,7 +138,7 @@ class WeightAveraging(LocalStepPolicy):
             slots = [each for each in training_variables(self._model) if id(each) not in weights]
             set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
             self._runner.initial_values.broadcast(slots)
-            for slot in slots:
+            for slot in () if self._runner.recovery.is_elastic else slots:  # there the updater knows the holders
                 if isinstance(placement := placement_of(slot), Owned):  # also the owners on other hosts take the first host's
                     placement.gather_into(slot, self._group, copies(slot))
                     set_placement([slot], REPLICATED)

@@ -15,7 +15,9 @@ from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.cluster.notice import notice
+from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import CheckpointError, UsageError
@@ -50,8 +52,13 @@ class LocalStepPolicy(SyncPolicy):
         self._sync, self._runner, self._group = sync, runner, runner.group
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
         self._residuals = ReducerState()  # the model's, from its first step on
-        compresses = self._group.compresses and sync.features.get(Feature.BACKGROUND_SYNC)
-        self._background = self._group.split_reducer([range(self._group.size)]) if compresses else None
+        self._elastic_groups: list[ElasticSubgroup] = []
+        self._background: ElasticSubgroup | SubgroupReducer | None = None
+        self._checked_at = 0
+        if sync.features.get(Feature.BACKGROUND_SYNC):
+            self._background = self._split_elastic(by_host=False)
+            if self._background is None and self._group.compresses:
+                self._background = self._group.split_reducer([range(self._group.size)])
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
         self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()
@@ -147,6 +154,7 @@ class LocalStepPolicy(SyncPolicy):
         start_s = time.perf_counter()
         self._runner.commit(self._reduce_round, self._round_variables)
         self._counts.assign([0, 0])
+        self._checked_at = 0
         self.exchanges += 1
         self.exchange_s += time.perf_counter() - start_s
 
@@ -168,6 +176,28 @@ class LocalStepPolicy(SyncPolicy):
         if self._background is None:
             return self._runner.begin_exchange(packed)
         return self._background.begin_weighted(packed, self._residuals.within(f"{number}, {packed.nbytes} bytes"))
+
+    def _split_elastic(self, *, by_host: bool) -> ElasticSubgroup | None:
+        subgroup = self._runner.recovery.split(by_host=by_host, repair=self._repair)
+        self._elastic_groups += [subgroup] if subgroup else []
+        return subgroup
+
+    @property
+    def _is_cut_off(self) -> bool:
+        """Whether this rank trains alone until the round ends, since ranks have changed."""
+        return any(subgroup.is_broken for subgroup in self._elastic_groups)
+
+    def _check_ranks(self, every_steps: int) -> None:
+        """Ends the round of an elastic job early if its ranks change."""
+        if self._elastic_groups and self.steps >= self._checked_at + every_steps:
+            self._checked_at = self.steps
+            if self._runner.recovery.needs_repair(or_will=True):
+                self.synchronize()
+
+    def _repair(self) -> None:
+        """Makes equal again what has diverged while ranks were cut off; between two rounds."""
+        if self._background is not None:  # a failed all-reduce may have sent a part of them
+            self._residuals.rescale(0.0)
 
     def _statistics(self) -> list[tf.Variable]:
         """The metrics and statistics that steps write, in the order of tracing, which is the same on all ranks."""
@@ -199,7 +229,7 @@ class LocalStepPolicy(SyncPolicy):
         for index, statistic in _untrained_weights(self._model).items():
             if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
                 saved[f"statistic{index}"] = self._group.all_gather_stacked(first_copy(statistic).numpy())
-        return saved
+        return saved | ({"cut off": np.array(True)} if self._is_cut_off else {})
 
     def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
         """Resumes from a checkpoint; that of another policy is accepted only between rounds."""
@@ -219,6 +249,8 @@ class LocalStepPolicy(SyncPolicy):
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         """With another number of ranks, a new round starts."""
         self._residuals = self._runner.compression_state.of_model(model).within("sync")  # the round may end before any step
+        for subgroup in self._elastic_groups if "cut off" in saved else ():
+            subgroup.stop()
         counts, rank = saved["round"], self._group.rank
         is_same_size = len(counts) == self._group.size
         self._counts.assign(counts[rank] if is_same_size else [0, 0])

@@ -8,6 +8,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import optimizers_of
 from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.graph_state import distinct
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.step.runner import StepRunner
@@ -25,8 +26,8 @@ class PeriodicAveraging(WeightAveraging):
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
         hosts = self._group.global_world.topology.groups
-        self._host_group = self._group.split(hosts) if sync.scope == "hosts" else None
-        self._device_group = self._group.split_on_devices(hosts) if sync.scope == "hosts" else None
+        self._host_group = (self._split_elastic(by_host=True) or self._group.split(hosts)) if sync.scope == "hosts" else None
+        self._device_group = self._group.split_on_devices(hosts) if isinstance(self._host_group, Subgroup) else None
         self._is_local = self._is_traced_local = self._was_synchronous = False
 
     @property
@@ -42,7 +43,7 @@ class PeriodicAveraging(WeightAveraging):
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         if self._host_group is None:
             return gradients
-        if self._device_group is not None:
+        if self._device_group is not None and isinstance(self._host_group, Subgroup):
             share = self._share_of_host(self._host_group, samples)
             with tf.device(self._group.device):
                 return unpack(self._all_reduce(pack(gradients) * share, self._device_group), gradients)
@@ -50,9 +51,19 @@ class PeriodicAveraging(WeightAveraging):
         return unpack(total[:-1] / tf.maximum(total[-1], 1), gradients)
 
     def sum_over_peers(self, value: tf.Tensor) -> tf.Tensor:
-        return value if self._host_group is None else self._all_reduce(tf.reshape(value, [1]), self._host_group)[0]
+        if self._host_group is None:
+            return value
+        return tf.reshape(self._all_reduce(tf.reshape(value, [-1]), self._host_group), value.shape)
 
-    def _all_reduce(self, flat: tf.Tensor, ranks: Subgroup) -> tf.Tensor:
+    def _repair(self) -> None:
+        super()._repair()
+        if self._host_group is not None:
+            with self.sharing_state():
+                self._runner.initial_values.broadcast(self._slots())
+
+    def _all_reduce(self, flat: tf.Tensor, ranks: Subgroup | ElasticSubgroup) -> tf.Tensor:
+        if isinstance(ranks, ElasticSubgroup):
+            return ranks.all_reduce(flat)
         if not self._runner.updater.is_partitioned:
             return self._runner.exchange_dense([flat], ranks)[0]
         # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the new weights.

@@ -14,11 +14,16 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedStepError
+from tfdist.integration.optimizers.gradient_hook import retrace_train_step
+from tfdist.state.store import assign
+from tfdist.state.training_state import training_variables
 from tfdist.step.runner import StepRunner
 from tfdist.sync.bounded_staleness import BoundedStaleness
 from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 from tfdist.xla.scopes import outside_xla
+
+_CHECK_STEPS = 32  # between the barriers of an elastic job, in which all ranks wait for the slowest
 
 
 class StaleGradients(LocalStepPolicy):
@@ -62,11 +67,39 @@ class StaleGradients(LocalStepPolicy):
         total = arrived.total.result()
         self.exchanges += 1
         self.exchange_s += time.perf_counter() - start_s
-        mean, before = total[:-1] / total[-1], self._mean_squares.get(number)
+        mean, before = total[:-1] / np.maximum(total[-1:], 1), self._mean_squares.get(number)
         if self._sync.compensation == "delay" and not np.isfinite(mean).all():  # loss scaling skips it
             return mean
         gradient, self._mean_squares[number] = self._sync.correct(mean, weights, arrived.weights, before)
         return gradient
+
+    @property
+    def pending_steps(self) -> int | None:
+        return self.steps if self._is_stepping else None
+
+    def join(self, model: keras.Model) -> None:
+        retrace_train_step(model)  # a worker has traced a synchronous step
+
+    def end_steps(self) -> None:
+        super().end_steps()
+        self._check_ranks(max(_CHECK_STEPS, 8 * self.staleness))
+
+    def _end_round(self) -> None:
+        super()._end_round()
+        self._runner.recovery.repair()
+
+    def _round_variables(self) -> list[tf.Variable]:
+        return self._statistics()
+
+    def _repair(self) -> None:
+        """Starts as a `fit` does, from the mean weights and rank 0's optimizer state."""
+        super()._repair()
+        self._in_flight, self._mean_squares = {}, {}
+        trained, weights = list(map(unwrap, self._model.trainable_weights)), {id(unwrap(each)) for each in self._model.weights}
+        means = self._runner.exchange_deltas([first_copy(weight) / self._group.size for weight in trained])
+        for weight, mean in zip(trained, means, strict=True):
+            assign(weight, mean)
+        self._runner.initial_values.broadcast([each for each in training_variables(self._model) if id(each) not in weights])
 
     def end_epoch(self) -> None:
         super().end_epoch()
@@ -92,7 +125,7 @@ class StaleGradients(LocalStepPolicy):
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         super()._restore(model, saved)
         self._mean_squares = {int(name[6:]): value for name, value in saved.items() if name.startswith("square")}
-        self._in_flight = {}
+        self._model, self._in_flight = model, {}
         keys = [name.removeprefix("sent") for name in saved if name.startswith("sent")]
         for key in sorted(keys, key=lambda key: int(key.partition(".")[2])):
             queue = self._in_flight.setdefault(int(key.partition(".")[0]), collections.deque())

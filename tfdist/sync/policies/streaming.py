@@ -14,7 +14,6 @@ from tfdist.plans.fragments import count_fragment_syncs, plan_fragments
 from tfdist.state.store import assign
 from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
-from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.packing import InFlight, pack, pack_weighted, resolved, unpack
 from tfdist.sync.policies.periodic import PeriodicAveraging
 
@@ -22,13 +21,11 @@ from tfdist.sync.policies.periodic import PeriodicAveraging
 class StreamingRounds(PeriodicAveraging):
     """Starts the all-reduce of one fragment of the weights, and applies its result when the next fragment is due."""
 
-    _deltas, _apply = LocalStepPolicy._deltas, LocalStepPolicy._apply  # nothing is left for the end of a round
-
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
         self._slices: list[slice] = []
         self._in_flight: InFlight | None = None
-        self._turns = 0
+        self._turns, self._has_diverged = 0, False
         self._sent_at: list[tuple[int, int]] = []  # the counts of steps and samples when each fragment was last sent
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
@@ -43,13 +40,28 @@ class StreamingRounds(PeriodicAveraging):
         while self._turns < count_fragment_syncs(self.steps, self._sync.every_steps, len(self._slices)):
             self._send(self._turns % len(self._slices))
             self._turns += 1
+        self._check_ranks(self._sync.every_steps)
 
     def _end_round(self) -> None:
         for index in range(len(self._slices)):
             self._send(index)
         self._receive()
+        self._has_diverged = self._runner.recovery.needs_repair()
         super()._end_round()
         self._reset_turns()
+
+    def _deltas(self, share: float) -> list[tf.Tensor]:
+        """Nothing is left to send, unless ranks were cut off; then some may have applied one fragment more than others."""
+        if not self._has_diverged:
+            return []
+        self._start = [tf.constant(self._group.broadcast_array(np.asarray(value.numpy()))) for value in self._start]
+        for slot in self.variables():
+            slot.assign(self._group.broadcast_array(np.asarray(slot.numpy())))
+        return super()._deltas(share)
+
+    def _apply(self, totals: list[tf.Tensor]) -> None:
+        if self._has_diverged:
+            super()._apply(totals)
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         saved = {
@@ -71,10 +83,13 @@ class StreamingRounds(PeriodicAveraging):
         if "sent" in saved:
             self._in_flight = InFlight(resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"]))
 
-    def _begin_round(self, model: keras.Model) -> None:
+    def join(self, model: keras.Model) -> None:
         self._slices = plan_fragments([weight.shape.num_elements() for weight in model.trainable_weights], self._sync.fragments)
-        self._reset_turns()
+        super().join(model)
+
+    def _begin_round(self, model: keras.Model) -> None:
         super()._begin_round(model)
+        self._reset_turns()
 
     def _reset_turns(self) -> None:
         self._sent_at, self._turns = [(0, 0)] * len(self._slices), 0
@@ -103,6 +118,8 @@ class StreamingRounds(PeriodicAveraging):
         (future, sent, index), self._in_flight = self._in_flight, None
         total = future.result()
         self.exchange_s += time.perf_counter() - start_s
+        if self._is_cut_off:  # the end of the round sends these changes again
+            return
         part = self._slices[index]
         mean = total[:-1] / max(total[-1], 1)
         deltas, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
