@@ -44,3 +44,15 @@ def assign_holders(sizes: Sequence[int], holders: Sequence[Collection[int]], hos
             chosen.append(min(keepers or free, key=loads.__getitem__))
             loads[chosen[-1]] += sizes[index]
     return assigned
+
+
+def assign_within_hosts(sizes: Sequence[int], hosts: Mapping[int, str]) -> list[list[int]]:
+    """Assigns each item to one rank of every host.
+
+    Example:
+        >>> assign_within_hosts([5, 4], hosts={0: "a", 1: "a", 2: "b"})
+        [[0, 2], [1, 2]]
+    """
+    groups = [[rank for rank in hosts if hosts[rank] == host] for host in dict.fromkeys(hosts.values())]
+    by_host = [[ranks[place] for place in assign_to_ranks(sizes, len(ranks))] for ranks in groups]
+    return [list(ranks) for ranks in zip(*by_host, strict=True)]

@@ -15,13 +15,14 @@ from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.optimizers.slots import check_slots, slots_of
 from tfdist._compat.variables import copies, fill, first_copy, variable_path
 from tfdist.cluster.world import World
+from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.tensors import Gradient, host_variable, size_bytes
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import StateLostError
 from tfdist.integration.optimizers.update_hook import hook_updates
-from tfdist.plans.assignment import assign_holders
+from tfdist.plans.assignment import assign_holders, assign_within_hosts
 from tfdist.state.chunks import chunk_indices, read_chunk, view_of
-from tfdist.state.placement import Owned, placement_of, REPLICATED, set_placement
+from tfdist.state.placement import Owned, PER_RANK, placement_of, REPLICATED, set_placement
 from tfdist.step.components import Pairs, Updater
 from tfdist.step.runner import StepRunner
 from tfdist.xla.scopes import outside_xla
@@ -36,8 +37,12 @@ _UNSHARDED = (1, -1)
 class _Redundant(Owned):
     """Held by the ranks on which it is not empty, so that a snapshot also restores who holds it."""
 
-    def __init__(self, slot: tf.Variable) -> None:
-        self._copy = first_copy(slot)
+    def __init__(self, slot: tf.Variable, is_by_host: Callable[[], bool] = lambda: False) -> None:
+        self._copy, self._is_by_host = first_copy(slot), is_by_host
+
+    @property
+    def key(self) -> str:  # type: ignore[override]
+        return PER_RANK.key if self._is_by_host() else REPLICATED.key
 
     @property
     def is_whole(self) -> bool:  # type: ignore[override]
@@ -55,6 +60,7 @@ class RedundantSharding(Updater):
     ```
 
     Every operation here changes shards before its last collective. So once any rank has committed it, all have their new shards.
+    With local steps each host has a holder, whose values are its own until ranks change; then all take the first that is left.
     """
 
     has_local_state = False
@@ -63,6 +69,7 @@ class RedundantSharding(Updater):
         self._runner, self._group = runner, runner.group
         self._shards: list[_Shard] = []
         self._balanced_for: tuple[World | None, int] = None, 0
+        self._assigned_for: World | None = None
         self._gathered: keras.optimizers.Optimizer | None = None
         self._released: keras.optimizers.Optimizer | None = None
         self._gathered_at = self._group.global_world, 0, 0
@@ -92,11 +99,31 @@ class RedundantSharding(Updater):
             replica = self._group.local_shards()[0][0]
             terms = [[_update_if_held(pair, shards[id(pair[1])], apply, replica)] for pair in sharded]
         weights = [weight for _, weight in sharded]
-        for weight, new in zip(weights, self._group.mirror(self._runner.all_reduce(terms), weights) if terms else (), strict=True):
+        reduce = (lambda _: self._of_host(weights, shards)) if self._group.is_isolated else self._runner.all_reduce
+        for weight, new in zip(weights, self._group.mirror(reduce(terms), weights) if terms else (), strict=True):
             for copy, value in zip(copies(weight), self._runner.context.copies(new), strict=True):
                 with tf.device(copy.device):
                     copy.assign(value)
         return apply([(gradient, weight) for gradient, weight in pairs if id(weight) not in shards])
+
+    def _of_host(self, weights: Sequence[tf.Variable], shards: Mapping[int, _Shard]) -> list[tf.Tensor]:
+        """The new weights of a local step: the mean over the holders in reach, or this rank's own if there is none."""
+        with outside_xla():
+            dtype = tf.float64 if any(weight.dtype == tf.float64 for weight in weights) else tf.float32
+            own = [tf.cast(first_copy(weight).read_value(), dtype) for weight in weights]
+            holds = [tf.cast(_role(shards[id(weight)]).read_value()[0], dtype) for weight in weights]
+            terms = [*map(tf.multiply, own, holds), *holds]
+            sums = split(self._runner.sync.sum_over_peers(join(terms)), terms)
+            found = zip(weights, own, sums[: len(own)], sums[len(own) :], strict=True)
+            return [tf.cast(tf.where(count > 0, total / count, old), weight.dtype) for weight, old, total, count in found]
+
+    def _is_by_host(self) -> bool:
+        return self._runner.sync.has_local_steps and self._assigned_for is self._group.global_world
+
+    def _plan(self, shards: Sequence[_Shard], holders: Sequence[Collection[int]], hosts: Mapping[int, str]) -> list[list[int]]:
+        if self._runner.sync.has_local_steps and len(set(hosts.values())) > 1:
+            return assign_within_hosts(_sizes(shards), hosts)
+        return assign_holders(_sizes(shards), holders, hosts)
 
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
         if not is_running():  # a custom training loop keeps all state on every rank
@@ -104,11 +131,12 @@ class RedundantSharding(Updater):
         if optimizer is not self._released:  # ranks may have changed while another model was trained
             self._released, self._balanced_for = optimizer, (None, 0)
         self._shards, hosts = _shards_of(optimizer), dict(enumerate(self._group.global_world.topology.hosts))
-        new = [shard for shard in self._shards if placement_of(shard[0]) is REPLICATED]
-        for shard, holders in zip(new, assign_holders(_sizes(new), [hosts] * len(new), hosts), strict=True):
+        new = [shard for shard in self._shards if placement_of(shard[0]) in (REPLICATED, PER_RANK)]
+        self._assigned_for = self._group.global_world if new else self._assigned_for
+        for shard, holders in zip(new, self._plan(new, [hosts] * len(new), hosts), strict=True):
             self._assign(shard, [0] if self._runner.recovery.is_joining else holders)  # a joining worker is never rank 0
             for slot in shard:
-                set_placement([slot], _Redundant(slot))
+                set_placement([slot], _Redundant(slot, self._is_by_host))
 
     def before_step(self) -> None:
         if (call := current_call()) is not None and call.method == "fit" and call.model.optimizer is not self._released:
@@ -131,8 +159,9 @@ class RedundantSharding(Updater):
         holders, world = self._holders(self._shards), self._group.global_world
         leaving = self._group.all_gather_stacked(np.array(int(is_leaving)), "assign optimizer state to ranks")
         hosts = {rank: host for rank, host in enumerate(world.topology.hosts) if leaving.all() or not leaving[rank]}
-        self._copy(self._shards, holders, assign_holders(_sizes(self._shards), holders, hosts), self._assign)
-        self._balanced_for = world, self._runner.state.num_restores
+        sources = [ranks[:1] for ranks in holders] if self._runner.sync.has_local_steps and not self._is_by_host() else holders
+        self._copy(self._shards, sources, self._plan(self._shards, holders, hosts), self._assign)
+        self._assigned_for, self._balanced_for = world, (world, self._runner.state.num_restores)
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
@@ -148,7 +177,7 @@ class RedundantSharding(Updater):
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         if completed:
-            for shard in self._gather(model.optimizer):
+            for shard in self._gather(model.optimizer, of_first=self._runner.sync.has_local_steps):
                 set_placement(shard, REPLICATED)
                 _role(shard).assign(_UNSHARDED)
             if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
@@ -162,14 +191,19 @@ class RedundantSharding(Updater):
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Does nothing: both holders have loaded each shard."""
 
-    def _gather(self, optimizer: keras.optimizers.Optimizer | None) -> list[_Shard]:
-        """Gives every rank all shards that were released, and returns them."""
+    def _gather(self, optimizer: keras.optimizers.Optimizer | None, *, of_first: bool = False) -> list[_Shard]:
+        """Gives every rank all shards that were released, and returns them; if `of_first`, holders take the first one's too."""
+
+        def send() -> None:
+            sources = [ranks[:1] if of_first else ranks for ranks in self._holders(shards)]
+            self._copy(shards, sources, [range(self._group.size)] * len(shards))
+
         shards = [shard for shard in _shards_of(optimizer) if placement_of(shard[0]) is not REPLICATED]
         if self._runner.recovery.is_joining:  # it has skipped a `fit` that the job had finished
             for copy in (copy for shard in shards for slot in shard for copy in copies(slot)):
                 fill(copy, tf.zeros(copy.shape, copy.dtype))
         elif shards:
-            self._runner.commit(lambda: self._copy(shards, self._holders(shards), [range(self._group.size)] * len(shards)), list)
+            self._runner.commit(send, list)
         return shards
 
     def _holders(self, shards: Sequence[_Shard]) -> list[list[int]]:
