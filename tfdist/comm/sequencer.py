@@ -74,7 +74,9 @@ class Sequencer:
         return total
 
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
-        return send() if self.clock is None or tf.executing_eagerly() else self.clock.sending(values, send)
+        if self.clock is None or tf.executing_eagerly() or "is_untimed" in graph_state():
+            return send()
+        return self.clock.sending(values, send)
 
     def _run(self, buckets: list[Steps], *, is_bounded: bool = False) -> list[list[tf.Tensor]]:
         """Interleaves the buckets: the first message of a new one, then the next message of each active one.

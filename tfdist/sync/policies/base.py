@@ -26,6 +26,7 @@ from tfdist.step.components import SyncPolicy
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.base import Sync
+from tfdist.sync.policies.traced_exchange import TracedExchange
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ class LocalStepPolicy(SyncPolicy):
         self._residuals = ReducerState()  # the model's, from its first step on
         self._elastic_groups: list[ElasticSubgroup] = []
         self._background: ElasticSubgroup | SubgroupReducer | None = None
-        self._checked_at = 0
+        self._checked_at, self._exchange_deltas = 0, TracedExchange(runner)
         if sync.features.get(Feature.BACKGROUND_SYNC):
             self._background = self._split_elastic(by_host=False)
             if self._background is None and self._group.compresses:
@@ -164,7 +165,7 @@ class LocalStepPolicy(SyncPolicy):
         deltas, written = self._deltas(share), self._statistics()
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*deltas, *values])
-        totals = self._runner.exchange_deltas(deltas, self._residuals if self._group.compresses else None)
+        totals = self._exchange_deltas(deltas, self._residuals)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
             assign(variable, value) if total is None else total.assign(value)
