@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
@@ -45,6 +45,7 @@ class StageRanks(PartitionedUpdater):
         pipelines: The ranks of each pipeline, in the order of stages.
         pipeline: Which of them this rank is in.
         peers: The ranks that have this rank's stages.
+        shards: Those of them that share their optimizer state with it, if it `is_sharded`.
         along: The ranks of this pipeline.
         reducer: The compressed all-reduce among the peers; None without compression.
         before: The link to the rank before; None on the first one.
@@ -65,7 +66,7 @@ class StageRanks(PartitionedUpdater):
         self.reducer = runner.group.split_reducer(replicas) if runner.group.compresses and len(self.pipelines) > 1 else None
         self._shard_groups = [found for ranks in replicas for each in shard_groups if (found := sorted(set(ranks) & set(each)))]
         self._sharers = next((ranks for ranks in self._shard_groups if runner.group.rank in ranks), [])
-        self._shards = runner.group.split(self._shard_groups) if shard_groups else self.peers
+        self.shards = runner.group.split(self._shard_groups) if shard_groups else self.peers
         self.is_sharded = len(self._sharers) > 1
         self.before: Link | None = None
         self.after: Link | None = None
@@ -160,18 +161,24 @@ class StageRanks(PartitionedUpdater):
         return [(gradient, variable) for gradient, variable in pairs if self._group.rank in variable.tfdist_updaters]
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
-        """All-gathers what the replicas of a stage have updated; each has updated a tied weight."""
-        for dtype in dict.fromkeys(each.dtype for each in variables if not is_tied(each)):
+        for variable, value in zip(variables, self.from_owners(variables, lambda each: first_copy(each).read_value()), strict=True):
+            if self._group.rank not in variable.tfdist_updaters:
+                first_copy(variable).assign(value, read_value=False)
+
+    def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
+        """All-gathers among the replicas of a stage; each has the state of a tied weight."""
+        found = {id(each): compute(each) for each in variables if self._group.rank in each.tfdist_updaters}
+        for dtype in dict.fromkeys(each.dtype for each in variables if self.is_sharded and not is_tied(each)):
             alike = [each for each in variables if each.dtype == dtype and not is_tied(each)]
-            shards = {rank: [first_copy(each) for each in alike if rank in each.tfdist_updaters] for rank in self._sharers}
+            shards = {rank: [each for each in alike if rank in each.tfdist_updaters] for rank in self._sharers}
             sizes = {rank: sum(each.shape.num_elements() for each in shard) for rank, shard in shards.items()}
             padding = tf.zeros([max(sizes.values()) - sizes[self._group.rank]], dtype)
-            own = join([*(each.read_value() for each in shards[self._group.rank]), padding])
-            rows = tf.reshape(self._shards.all_gather(own, "tfdist.stage.weights"), [len(shards), -1])
+            own = join([*(tf.cast(found[id(each)], dtype) for each in shards[self._group.rank]), padding])
+            rows = tf.reshape(self.shards.all_gather(own, "tfdist.stage.weights"), [len(shards), -1])
             for index, (rank, shard) in enumerate(shards.items()):
                 if shard and rank != self._group.rank:
-                    for copy, value in zip(shard, split(rows[index, : sizes[rank]], shard), strict=True):
-                        copy.assign(value, read_value=False)
+                    found.update(zip(map(id, shard), split(rows[index, : sizes[rank]], shard), strict=True))
+        return [found[id(each)] for each in variables]
 
     def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """All-reduces tensors of one dtype over the ranks that have the same stages."""
