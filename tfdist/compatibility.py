@@ -44,7 +44,7 @@ class Feature(enum.Enum):
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
-    STATEFUL_SYNC = "a custom sync policy, or `FederatedAveraging` without `clients`"
+    STATEFUL_SYNC = "a custom sync policy"
     SYNC = "`sync`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
@@ -94,8 +94,6 @@ CONFLICTS = (
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
-    _conflict("FEDERATED EMA", "the optimizer, which holds the average, is reset for each client"),
-    _conflict("FEDERATED MID_EPOCH_CHECKPOINTS", "clients take different numbers of steps; save after epochs, which are rounds"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
     _conflict("PIPELINE_OVER_RANKS PER_RANK_DATA", "all stages must read the same samples"),

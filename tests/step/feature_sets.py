@@ -110,7 +110,6 @@ class FeatureSet(NamedTuple):
             "SEVERAL_DEVICES": self.devices > 1,
             "SHARDING": "optimizer" in self.sharding,
             "STALE_GRADIENTS": self.sync == "stale",
-            "STATEFUL_SYNC": self.sync == "proximal",
             "SYNC": self.sync,
             "WEIGHT_PREDICTION": "spectrain" in self.pipeline,
             "WEIGHT_SHARDING": "weights" in self.sharding,

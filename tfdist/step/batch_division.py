@@ -30,7 +30,8 @@ def shard_batch(batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: Inp
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
             group.record_fingerprint(numbered(fingerprint_of(batch), 1))
-        shards, num_replicas = group.local_shards()
+        world = group.active_world  # a client's batch is this rank's alone, also where ranks may change
+        shards, num_replicas = (world.parts, world.num_replicas) if is_client else group.local_shards()
         return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
 
 

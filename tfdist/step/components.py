@@ -128,6 +128,10 @@ class SyncPolicy(Component):
         """Returns how many steps the epoch has on this rank, if others have more or fewer."""
         return None
 
+    def common_steps(self) -> int | None:
+        """How many steps of this epoch all ranks take, if some take more; all call it after the first, before they save in it."""
+        return None
+
     def begin_steps(self, model: keras.Model) -> None:
         """Before each execution."""
 
