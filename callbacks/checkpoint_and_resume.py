@@ -15,8 +15,9 @@ from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.resumption import best_weights, callbacks_of, record_trained, Resumption
+from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit
+from tfdist.integration.fit.loop import clear_resume_epoch, first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
 from tfdist.pipeline.draining import discard, drain
@@ -89,6 +90,7 @@ class CheckpointAndResume(ControlCallback):
         self.every_steps = every_steps
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
+        self._shuffles: ShuffleState | None = None
         self._begun_at = self._saved = -1
         self._saved_step = self._step = self._next_step = 0
         self._ended, self._has_warned = 0, False
@@ -104,11 +106,17 @@ class CheckpointAndResume(ControlCallback):
         # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
         disable_arithmetic_optimizer()
         self._script, self._writer = script_settings(running_fit()), CheckpointWriter(storage, runner.group, self.keep)
-        after_others = {"on_train_batch_end": self._end_resumption, "on_train_end": self._save_final_weights}
-        running_fit().callbacks.callbacks.append(keras.callbacks.LambdaCallback(**after_others))
+        shuffles = self._shuffles = ShuffleState(running_fit())
+        after_others = keras.callbacks.LambdaCallback(
+            on_train_begin=lambda logs: self._before_first_epoch(shuffles),
+            on_train_batch_end=self._end_resumption,
+            on_epoch_end=lambda epoch, logs: shuffles.record(epoch + 1),
+            on_train_end=self._save_final_weights,
+        )
+        running_fit().callbacks.callbacks.append(after_others)
         found = None if runner.recovery.is_joining else newest(storage, runner.group)
         if found is not None:
-            self._resumed = Resumption(self.model, adapt(found[1], self.model, self.directory), self.params["epochs"])
+            self._resumed = Resumption(self.model, adapt(found[1], self.model, self.directory), self.params["epochs"], shuffles)
             self._resumed.report(str(self.directory), found[0], self._script)
             self._saved = self._ended = self._resumed.position.epoch
 
@@ -166,7 +174,7 @@ class CheckpointAndResume(ControlCallback):
 
     def on_fit_exit(self) -> None:
         """Finishes the background write when `fit` returns or raises, without waiting for ranks that have died."""
-        writer, self._writer, self._resumed, self._final_weights = self._writer, None, None, []
+        writer, self._writer, self._resumed, self._shuffles, self._final_weights = self._writer, None, None, None, []
         if writer is not None:
             writer.close()
 
@@ -191,6 +199,11 @@ class CheckpointAndResume(ControlCallback):
     def _runner(self) -> StepRunner:
         return runner_of(self.model.distribute_strategy)
 
+    def _before_first_epoch(self, shuffles: ShuffleState) -> None:
+        if self._resumed is not None:
+            self._resumed.before_first_epoch()
+        shuffles.record(first_epoch())
+
     def _end_resumption(self, batch: int = 0, logs: object = None) -> None:
         if self._resumed is not None:
             self._resumed.undo_replay()
@@ -210,6 +223,7 @@ class CheckpointAndResume(ControlCallback):
         return about | {
             "model": signature(self.model),
             "script": self._script,
+            "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "callbacks": callback_states.collect(fit_callbacks()),
             "stopped": any(getattr(each, "stopped_epoch", 0) > 0 for each in callbacks_of(keras.callbacks.EarlyStopping)),
         }

@@ -13,6 +13,7 @@ import numpy as np
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import unwrap
+from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
@@ -37,7 +38,8 @@ class Resumption:
     Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step replays that, and undoes it.
     """
 
-    def __init__(self, model: keras.Model, checkpoint: Checkpoint, epochs: int) -> None:
+    def __init__(self, model: keras.Model, checkpoint: Checkpoint, epochs: int, shuffles: ShuffleState) -> None:
+        self._shuffles, self._counts = shuffles, checkpoint.about.get("shuffles", {})
         self._model, self._about, self._runner = model, checkpoint.about, runner_of(model.distribute_strategy)
         self.position, self._epochs = TrainingPosition(**self._about["place"]), epochs
         self._start = TrainingPosition(**(self._about.get("replay") or self._about["place"]))
@@ -50,6 +52,7 @@ class Resumption:
             load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
         self._values = self._runner.state.snapshot(training_variables(model)) if self.position.step else []
         running_fit().epochs.resume_at(model, self._start)
+        shuffles.on_fast_forward()
         if self._is_stopped:
             running_fit().epochs.start_at(model, self._epochs)
         for logger in callbacks_of(keras.callbacks.CSVLogger):
@@ -76,12 +79,17 @@ class Resumption:
             if stopping.restore_best_weights:
                 stopping.best_weights = [self._state[name] for name in names] or stopping.best_weights
 
+    def before_first_epoch(self) -> None:
+        """Called after all `on_train_begin`."""
+        self._shuffles.restore_epoch(self._counts)
+
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
         skip_to(self._start)
         if self.position.step:
             self._restore(has_metrics=bool(KERAS_3))
         if self._start == self.position:
+            self._shuffles.restore_step(self._counts if self.position.step else {})
             self._values = []  # the step would copy each variable whose value is held
         else:
             self._state = copy.deepcopy(self._state)  # the step may change what the features have got
@@ -96,6 +104,7 @@ class Resumption:
         """Called after all callbacks have seen the first step."""
         if self._start != self.position:
             self._restore(has_metrics=True)
+            self._shuffles.restore_step(self._counts)
 
     def _restore(self, *, has_metrics: bool) -> None:
         self._runner.weights.reshard(training_variables(self._model))  # or what a callback has assigned would replace the shards

@@ -3,6 +3,7 @@
 import os
 import pathlib
 import time
+from unittest import mock
 
 import keras
 import pytest
@@ -13,13 +14,14 @@ from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.launch import JOINING
 from tfdist.data.datasets.chain import without_read_ahead
 from tfdist.data.datasets.iteration_count import first_unshuffled
 
 
-def shuffled(seed=1):
-    values = tf.range(12.0)[:, None] / 12
+def shuffled(seed=1, count=12):
+    values = tf.range(float(count))[:, None] / count
     return tf.data.Dataset.from_tensor_slices((values, values**2)).shuffle(12, seed=seed).map(lambda x, y: (2 * x, y))
 
 
@@ -56,10 +58,52 @@ def train(name, *callbacks):
 
 @pytest.mark.parametrize("name", DATA)
 def test_resuming_within_an_epoch(name, tmp_path):
-    with tfdist.HierarchicalStrategy().scope():
+    with tfdist.HierarchicalStrategy().scope(), mock.patch.object(ShuffleState, "_warn", side_effect=AssertionError):
         with pytest.raises(InterruptedError):
             train(name, CheckpointAndResume(tmp_path, every_steps=2), Stop(2, 3))
         assert train(name, CheckpointAndResume(tmp_path)) == train(name)
+
+
+def train_sharing(case, *callbacks, transform=lambda samples: samples):
+    """A callback or validation reshuffles the training data."""
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+    model.compile(keras.optimizers.SGD(0.2), "mse")
+    samples, given, hooks = shuffled(count=12 if keras.__version__ >= "3" else 24), {}, {}  # Keras 2 makes only one pass
+    data = transform(samples).batch(2)
+    if "callback" in case:
+        hooks = dict.fromkeys(("on_train_begin", "on_epoch_begin", "on_train_batch_end"), lambda *_, **__: next(iter(data)))
+        hooks["on_epoch_end"] = lambda *_: model.evaluate(data, verbose=0)
+    if "steps" in case:
+        given = {"steps_per_epoch": 2, "validation_data": samples.take(4).batch(2)}
+    callbacks = [*callbacks, keras.callbacks.LambdaCallback(**hooks)]
+    history = model.fit(data, epochs=6, shuffle=False, verbose=0, callbacks=callbacks, **given).history
+    return history.get("val_loss", [0])[-1], model.get_weights()[0].item()
+
+
+def check_sharing(case, folder):
+    with tfdist.HierarchicalStrategy().scope():
+        for stop in (Stop(2, 0), Stop(4, 1)):
+            with pytest.raises(InterruptedError):
+                train_sharing(case, CheckpointAndResume(folder, every_steps=1), stop)
+        assert train_sharing(case, CheckpointAndResume(folder)) == train_sharing(case)
+
+
+@pytest.mark.parametrize("case", ["callback", "callback, steps"])
+def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
+    check_sharing(case, tmp_path)
+    assert "shuffle order" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("case", "transform"), [("callback", lambda data: data.shuffle(4, seed=2)), ("steps_per_epoch", lambda data: data.repeat())]
+)
+def test_an_order_that_depends_on_how_far_others_read_is_reported(case, transform, tmp_path, caplog):
+    with tfdist.HierarchicalStrategy().scope():
+        for stop in (Stop(1, 0), Stop(1, 0)):
+            with pytest.raises(InterruptedError):
+                train_sharing(case, CheckpointAndResume(tmp_path), stop, transform=transform)
+    (warning,) = (message for message in caplog.messages if "shuffle order" in message)
+    assert case in warning
 
 
 def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):
@@ -129,3 +173,9 @@ def test_joining_with_a_shuffle_before_a_repeat():
 def test_resuming_on_two_ranks():
     for name in DATA:
         test_resuming_within_an_epoch(name, name)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_resuming_data_that_others_reshuffle_on_two_ranks():
+    for case in ("callback", "steps"):
+        check_sharing(case, case)

@@ -1,5 +1,6 @@
 """Clients with data of their own: by the rule, in NumPy, on any number of ranks."""
 
+import functools
 import itertools
 
 import keras
@@ -8,6 +9,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows
@@ -16,6 +18,7 @@ from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
+from tfdist.sync.policies.clients import ClientInput
 
 BATCH, RATE = 4, 0.05
 ENDS = [0, 6, 10, 21, 25, 40]
@@ -104,7 +107,7 @@ def test_one_batch_each_is_a_step_of_all():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_an_interrupted_round_is_repeated():
-    class Stop(keras.callbacks.Callback):
+    class Kill(keras.callbacks.Callback):
         """Ends as if killed, in the third round."""
 
         def on_train_batch_begin(self, batch, logs=None):
@@ -123,7 +126,7 @@ def test_an_interrupted_round_is_repeated():
 
     whole = run("whole")
     with pytest.raises(KeyboardInterrupt):
-        run("parts", Stop())
+        run("parts", Kill())
     np.testing.assert_array_equal(run("parts"), whole)
 
 
@@ -169,3 +172,52 @@ def test_bad_arguments():
 def test_class_weights_and_refused_arguments():
     check_each_client_may_weigh_its_classes()
     check_what_needs_common_steps_is_refused()
+
+
+def shuffled_datasets():
+    a, b, c, d, e = (tf.data.Dataset.from_tensor_slices(rows).shuffle(16, seed=1) for rows in clients())
+    return [
+        a.batch(2),
+        b.repeat(2).batch(2),
+        c.cache().batch(4).shuffle(3, seed=2),
+        d.filter(lambda x, y: True).batch(2),
+        e.shuffle(4, seed=3).batch(4),
+    ]
+
+
+@pytest.mark.parametrize("local_epochs", [1, 2])
+def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_epochs):
+    def last_rounds(first):
+        sync, number, orders = FederatedAveraging(local_epochs, 0.8, clients=shuffled_datasets()), [0], []
+        source = ClientInput(sync, sync.clients[0], lambda: number[0])
+        for number[0] in range(first, 5):
+            source.begin_reading(source.clients())
+            iter(source.dataset)  # as Keras does
+            orders.append([y.numpy().tolist() for _, y in source.dataset])
+        return orders[-2:]
+
+    assert last_rounds(0) == last_rounds(3)
+
+
+def train_shuffled(*callbacks, is_simulated=True, optimizer=None, options=None, **settings):
+    """Four rounds of clients that reshuffle; returns the weights and the last loss."""
+    data, outer = shuffled_datasets(), keras.optimizers.SGD(1.0, momentum=0.5)
+    sync = FederatedAveraging(2, 0.8, 0.1, outer, data if is_simulated else None)
+    strategy = tfdist.HierarchicalStrategy(sync=sync, **(options or {}))
+    with strategy.scope():
+        dropout = [keras.layers.Dropout(0.2, seed=1)] if settings.pop("drops", False) and keras.__version__ >= "3" else []
+        model = keras.Sequential([keras.Input((6,)), *dropout, keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        model.compile(optimizer() if optimizer else keras.optimizers.SGD(0.01, momentum=0.5), "mse", **settings)
+    history = model.fit(
+        None if is_simulated else data[strategy.rank], epochs=4, shuffle=False, verbose=0, callbacks=list(callbacks)
+    )
+    return np.append(model.get_weights()[0], history.history["loss"][-1])
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_shuffled_clients_resume_exactly():
+    for is_simulated in (True, False) if keras.__version__ >= "3" else (True,):
+        train = functools.partial(train_shuffled, is_simulated=is_simulated, drops=True)
+        with pytest.raises(InterruptedError):
+            train(CheckpointAndResume(str(is_simulated)), Stop(2, 1))
+        np.testing.assert_array_equal(train(CheckpointAndResume(str(is_simulated))), train())

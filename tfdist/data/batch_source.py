@@ -50,6 +50,11 @@ class BatchSource(Protocol):
         return self.dataset
 
     @property
+    def client_datasets(self) -> list[tf.data.Dataset]:
+        """Those of federated clients, whose transformations `dataset` hides."""
+        return []
+
+    @property
     def padding(self) -> Padding:
         """How to pad shards to the longest sample of all ranks; empty if they need none."""
         return ()

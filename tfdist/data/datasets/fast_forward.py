@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+from collections.abc import Callable
 
 import tensorflow as tf
 
@@ -24,7 +25,9 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
     """
     if not isinstance(data, RankDataset):
         return
-    given, validation = call.arguments, _validation_data(data, call)
+    given, validation = call.arguments, validation_data(data, call)
+    if interleaves(data, validation, call):
+        validation = None  # the training iterator is older than some validations; see `ShuffleState`
     first, steps = given.get("initial_epoch") or 0, given.get("steps_per_epoch")
     for each in range(first + data.epochs_replayed, epoch):
         data.epochs_replayed += 1
@@ -39,17 +42,19 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
         iter(data)
 
 
-def _validation_data(data: RankDataset, call: Call) -> RankDataset | None:
+def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
     """The validation data as Keras will distribute it, if it has shuffles to replay."""
     given = call.arguments.get("validation_data")
     if isinstance(given, tf.data.Dataset) and shuffles_of(given):
         given = distribute_dataset(given, data._strategy, data._strategy.extended.runner.inputs)  # without comparing ranks
     validation = for_elastic_steps(given, data._strategy, None)
-    if not isinstance(validation, RankDataset) or not shuffles_of(validation._dataset):
-        return None
-    # With `steps_per_epoch`, the current training iterator was created before validations that would now precede it.
-    is_shared = set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
-    return None if is_shared and call.arguments.get("steps_per_epoch") else validation
+    return validation if isinstance(validation, RankDataset) and shuffles_of(validation._dataset) else None
+
+
+def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -> bool:
+    """Whether validation uses a shuffle of the training data in the middle of a pass over that."""
+    is_shared = validation is not None and set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
+    return bool(is_shared and call.arguments.get("steps_per_epoch"))
 
 
 def _replay_validation(data: RankDataset, steps: int | None) -> None:
@@ -63,28 +68,39 @@ def _replay_validation(data: RankDataset, steps: int | None) -> None:
 
 
 def _replay_pass(data: RankDataset, steps: int | None) -> None:
-    """Changes the order as reading up to `steps` batches does, but reads them only where nothing else has that effect.
+    dataset, is_first = data._source.undecoded, not data.has_replayed_pass
+    is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
+    limit = steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1) if steps and steps > 0 else None
+    data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
+    reads = must_read(dataset, is_first=is_first) and bool(limit or not is_endless)
+    if reads and is_first and data._strategy.is_chief:
+        notice(_log, "Rereading earlier data to restore its order: it is shuffled before `cache`, `repeat` or `concatenate`.")
+    replay_pass(dataset, iter, limit, reads=reads)
+
+
+def must_read(dataset: tf.data.Dataset, *, is_first: bool) -> bool:
+    """Whether only reading a pass changes the order as that pass did.
 
     ```
     shuffle -> cache                    keeps the order of the first pass, so that one is read
     shuffle -> repeat, concatenate      reshuffles within a pass, so each is read
     ```
     """
-    dataset, is_first = data._source.undecoded, not data.has_replayed_pass
     kinds = ("RepeatDataset", "ConcatenateDataset", *(("CacheDataset",) if is_first else ()))
-    must_read = any(shuffles_of(each._inputs()[-1]) for each in sources(dataset) if type(each).__name__.endswith(kinds))
-    is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
-    limit = steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1) if steps and steps > 0 else None
-    data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
+    return any(shuffles_of(each._inputs()[-1]) for each in sources(dataset) if type(each).__name__.endswith(kinds))
+
+
+def replay_pass(
+    dataset: tf.data.Dataset, iterate: Callable[[tf.data.Dataset], tf.data.Iterator], limit: int | None = None, *, reads: bool
+) -> None:
+    """Changes the order as reading up to `limit` elements does."""
     with tf.device("CPU:0"):
         catch_up(dataset)
-        if not must_read or (is_endless and not limit):
-            iter(dataset)
+        if not reads:
+            iterate(dataset)
             advance_nested_shuffles(dataset)
             return
-        if is_first and data._strategy.is_chief:
-            notice(_log, "Rereading earlier data to restore its order: it is shuffled before `cache`, `repeat` or `concatenate`.")
-        for _ in itertools.islice(dataset if limit else _without_decoding(dataset), limit):
+        for _ in itertools.islice(iterate(dataset if limit else _without_decoding(dataset)), limit):
             pass
 
 

@@ -20,9 +20,13 @@ def count_iterators(patch: Patch) -> None:
 
     @functools.wraps(create)
     def create_and_count(self: tf.data.Dataset) -> tf.data.Iterator:
-        for each in shuffles_of(self):
+        shuffles = shuffles_of(self)
+        before = {id(each): times_shuffled(each) for each in shuffles}
+        for each in shuffles:
             setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
-        return create(self)
+        iterator = create(self)
+        iterator.tfdist_counts_before = before
+        return iterator
 
     patch.set(tf.data.Dataset, "__iter__", create_and_count)
 
@@ -32,11 +36,28 @@ def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
     return [each for each in sources(dataset) if hasattr(each, "_seed2") or hasattr(each, "tfdist_original")]
 
 
+def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """Those that give each iterator another order."""
+    originals = {each: getattr(each, "tfdist_original", each) for each in shuffles_of(dataset)}
+    return [each for each, original in originals.items() if getattr(original, "_reshuffle_each_iteration", True)]
+
+
+def times_shuffled(shuffle: tf.data.Dataset) -> int:
+    """How many iterators were created over a shuffle, including those that `catch_up` has yet to create."""
+    pending = getattr(getattr(shuffle, "tfdist_original", None), _COUNT, 0) - getattr(shuffle, "tfdist_replayed", 0)
+    return int(getattr(shuffle, _COUNT, 0) + pending)
+
+
+def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
+    """An iterator in place of one that tf.data creates itself."""
+    return iterator_ops.OwnedIterator(dataset)
+
+
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
     """Does to the order what reading from a new iterator does: only then does a shuffle create the iterator of its input."""
     for upstream in (each for shuffle in shuffles_of(dataset) for each in shuffle._inputs()):
         if shuffles_of(upstream):
-            iterator_ops.OwnedIterator(upstream)  # not counted
+            uncounted_iterator(upstream)
 
 
 def iteration_count(dataset: object) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import tensorflow as tf
 
@@ -24,7 +24,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     """Keras's data handler, which also reports its training position and resumes from one, like that of Keras 3."""
 
     _dataset: tf.data.Dataset
-    _has_unread = False
+    _is_open = False  # whether the iterator that Keras creates before the first epoch exists already
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         given = with_local_shards(kwargs, tf.distribute.get_strategy())
@@ -68,11 +68,21 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             position = position._replace(iterators=0)
         elif position.iterators and not self.iterators_made(1):
             iter(self._dataset)  # the one that Keras creates before that of the first epoch, and never reads
-            self._has_unread = True
+            self.iterator, self._is_open = iter(()), True
         fast_forward(self._dataset, running_fit(), position.epoch, position.iterators)
 
+    @property
+    def distributed_dataset(self) -> object:
+        return self._dataset
+
+    def continued_iterator(self) -> object:
+        return None if self._adapter.should_recreate_iterator() else self.iterator
+
+    def open_iterator(self) -> None:
+        self.iterator, self._is_open = iter(self._dataset), True
+
     def enumerate_epochs(self) -> Iterator[tuple[int, object]]:
-        if self._has_unread:
+        if self._is_open:
             self._dataset = _SkipOneIterator(self)
         for epoch, iterator in super().enumerate_epochs():
             self.iterator = iterator
@@ -86,14 +96,14 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
 
 class _SkipOneIterator:
-    """Replaces the dataset of a data handler until that asks for an iterator."""
+    """Replaces the dataset of a data handler until that asks for an iterator, and gives it the existing one."""
 
     def __init__(self, epochs: Epochs) -> None:
         self._epochs, self._dataset = epochs, epochs._dataset
 
     def __iter__(self) -> Iterator[object]:
         self._epochs._dataset = self._dataset
-        return iter(())
+        return cast(Iterator[object], self._epochs.iterator)
 
 
 class DatasetAdapter(data_adapter.DatasetAdapter):

@@ -84,6 +84,18 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
                     self.data_adapter._epoch += 1
         fast_forward(self._distributed_dataset, running_fit(), position.epoch, position.iterators)
 
+    @property
+    def distributed_dataset(self) -> object:
+        return self._distributed_dataset
+
+    def continued_iterator(self) -> object:
+        """Between epochs, the iterator that the next one will read; None if it creates its own."""
+        return self._current_iterator if self._reads_across_epochs() else None
+
+    def open_iterator(self) -> None:
+        """Creates that iterator, before the first epoch."""
+        self._current_iterator = iter(self._distributed_dataset)
+
     def try_step(self, model: keras.Model) -> None:
         """Runs a step on the first batch, so that the next one is already traced."""
         runner_of(model.distribute_strategy).recovery.wrap_steps(model)

@@ -34,12 +34,17 @@ def running_fit() -> Call:
 
 def fit_data() -> FitData:
     """The training data of the running `fit`."""
+    given = running_fit().arguments
+    x = given.get("x")
+    return FitData(x, _batch_size(x, given.get("batch_size")), bool(given.get("steps_per_epoch")), first_epoch())
+
+
+def first_epoch() -> int:
+    """The epoch at which the running `fit` starts."""
     call = running_fit()
-    given, x = call.arguments, call.arguments.get("x")
     # Callbacks that resume training set these, for Keras 3 and Keras 2.
     initial = getattr(call.model, "_initial_epoch", None) or getattr(getattr(call.model, "_training_state", None), "_epoch", None)
-    initial = initial or given.get("initial_epoch") or 0
-    return FitData(x, _batch_size(x, given.get("batch_size")), bool(given.get("steps_per_epoch")), int(initial))
+    return int(initial or call.arguments.get("initial_epoch") or 0)
 
 
 def is_validated_each_epoch() -> bool:

@@ -6,26 +6,23 @@ import functools
 import itertools
 import math
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.variables import extra_optimizers, first_copy
-from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import empty_like, with_unknown_batch_size
-from tfdist.data.datasets.global_input import in_order
+from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
 from tfdist.data.datasets.per_rank import check_per_rank_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
+from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.variables import MirroredVariable
-from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.state.store import assign
 from tfdist.step.runner import StepRunner
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
 from tfdist.sync.policies.base import statistics_of
+from tfdist.sync.policies.clients import ClientInput
 
 
 class FederatedRounds(WeightAveraging):
@@ -33,7 +30,7 @@ class FederatedRounds(WeightAveraging):
 
     has_client_data = True
     _sync: FederatedAveraging
-    _input: _ClientInput
+    _input: ClientInput
 
     def __init__(self, sync: FederatedAveraging, runner: StepRunner) -> None:
         super().__init__(sync, runner)
@@ -45,10 +42,12 @@ class FederatedRounds(WeightAveraging):
         self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
         self._anchors: dict[int, tf.Variable] = {}
 
-    def client_data(self, dataset: tf.data.Dataset) -> _ClientInput:
+    def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
             check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
-        self._input = _ClientInput(self._sync, dataset, self._group, lambda: self._round)
+        if self._sync.clients is None or not hasattr(self, "_input"):  # simulated clients continue their shuffles in the next `fit`
+            self._input = ClientInput(self._sync, dataset, lambda: self._round)
+        self._input.rank, self._input.size = self._group.rank, self._group.size
         return self._input
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
@@ -75,6 +74,7 @@ class FederatedRounds(WeightAveraging):
 
     def end_epoch(self) -> None:
         self._is_in_round = False
+        self._input.end_reading(running_fit().epochs.iterator._iterator)
         super().end_epoch()
 
     def synchronize(self) -> None:
@@ -101,7 +101,9 @@ class FederatedRounds(WeightAveraging):
         self._runner.initial_values.broadcast_new()
         self._begin_round(model)
         self._is_in_round = True
-        steps = [self._input.steps[client] for client in self._input.clients()] or [1]
+        clients = self._input.clients()
+        self._input.begin_reading(clients)
+        steps = [self._input.steps[client] for client in clients] or [1]
         self._client_ends = list(itertools.accumulate(steps))
         self._totals, self._finished_samples = [tf.zeros_like(start) for start in self._start], 0
         return sum(steps)
@@ -121,6 +123,19 @@ class FederatedRounds(WeightAveraging):
         super()._end_round()
         self._round += 1
 
+    def _reduce_round(self) -> None:
+        if seeds := self._seeds():  # ranks take different numbers of steps, and a checkpoint has one state for all
+            states = self._group.all_gather_stacked(np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose())
+            for seed, state in zip(seeds, states.max(0), strict=True):
+                assign(seed, state)
+        super()._reduce_round()
+
+    def _seeds(self) -> list[tf.Variable]:
+        return [unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"]
+
+    def _round_variables(self) -> list[tf.Variable]:
+        return [*super()._round_variables(), *self._seeds()]
+
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         if not self._sync.proximal:
             return gradients
@@ -133,6 +148,7 @@ class FederatedRounds(WeightAveraging):
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         super()._restore(model, saved)
         self._round = int(saved["rounds"])
+        self._input.fast_forward([] if self._sync.clients else [0])  # the next `fit` may read this rank's own data too
 
     def _begin_round(self, model: keras.Model) -> None:
         super()._begin_round(model)
@@ -164,58 +180,3 @@ class FederatedRounds(WeightAveraging):
         if self._client_ends:  # an unfinished client is left out
             self._reset_client()
         super()._apply(totals)
-
-
-class _ClientInput(BatchSource):
-    """The batch source of a round: this rank's clients, one after the other. Unless they are simulated, `given` is the only one."""
-
-    elements: Elements = "whole batches"
-    is_per_rank = True
-
-    def __init__(
-        self, sync: FederatedAveraging, given: tf.data.Dataset, group: ProcessGroup, round_number: Callable[[], int]
-    ) -> None:
-        self._sync, self._group, self._round = sync, group, round_number
-        self._is_simulated = sync.clients is not None
-        self._clients = sync.clients if sync.clients is not None else [given]
-        self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
-
-    def skip(self, steps: int) -> _ClientInput:
-        """Skips nothing: an interrupted round is repeated from its start."""
-        return self
-
-    @functools.cached_property
-    def steps(self) -> list[int]:
-        """The steps that each local client takes in a round."""
-        found = [self._sync.local_epochs * _count_batches(dataset) for dataset in self._clients]
-        if not all(found):
-            raise InvalidArgumentError("Each client must have samples.", empty_client=found.index(0), rank=self._group.rank)
-        return found
-
-    def clients(self) -> list[int]:
-        """The indices of the local clients that this rank trains in this round."""
-        count = len(self._clients) if self._is_simulated else self._group.size
-        drawn = sample_clients(count, self._sync.fraction, self._sync.seed, self._round())
-        if self._is_simulated:
-            return assign_clients({client: self.steps[client] for client in drawn}, self._group.size)[self._group.rank]
-        return [0] if self._group.rank in drawn else []
-
-    @property
-    def dataset(self) -> tf.data.Dataset:
-        """This rank's batches of this round; one empty batch if it has no client."""
-        of_clients = [self._clients[client].repeat(self._sync.local_epochs) for client in self.clients()]
-        nothing = tf.nest.map_structure(empty_like, self._spec)
-        variants = map(tf.data.experimental.to_variant, of_clients or [tf.data.Dataset.from_tensors(nothing)])
-        # The spec has no batch size, which avoids a retrace for a client's last batch.
-        parts = [tf.data.experimental.from_variant(variant, self._spec) for variant in variants]
-        return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
-
-    def batch_like(self, *, may_read: bool) -> object:
-        return self._spec
-
-
-def _count_batches(dataset: tf.data.Dataset) -> int:
-    count = int(dataset.cardinality())
-    if count == tf.data.INFINITE_CARDINALITY:
-        raise InvalidArgumentError("The dataset of a client must be finite: remove `repeat()`.", cardinality="infinite")
-    return count if count >= 0 else int(dataset.reduce(0, lambda before, *batch: before + 1))

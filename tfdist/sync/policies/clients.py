@@ -1,0 +1,125 @@
+"""The data of federated clients."""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Iterable
+
+import tensorflow as tf
+
+from tfdist.data.batch_source import BatchSource, Elements
+from tfdist.data.batches import empty_like, with_unknown_batch_size
+from tfdist.data.datasets.fast_forward import must_read, replay_pass
+from tfdist.data.datasets.global_input import in_order
+from tfdist.data.datasets.iteration_count import reshuffles_of, uncounted_iterator
+from tfdist.errors import InvalidArgumentError
+from tfdist.plans.clients import assign_clients, sample_clients
+from tfdist.sync.federated_averaging import FederatedAveraging
+
+
+class ClientInput(BatchSource):
+    """The batch source of a round: this rank's clients, one after the other. Unless they are simulated, `given` is the only one.
+
+    A client's shuffle order depends only on how many rounds it has taken part in, on any rank and before any resumption.
+
+    Attributes:
+        rank: This rank's index among the `size` ranks that share the round's clients; None if it has none to train.
+    """
+
+    elements: Elements = "whole batches"
+    is_per_rank = True
+
+    def __init__(self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]) -> None:
+        self._sync, self._round, self._is_simulated = sync, round_number, sync.clients is not None
+        self._clients = sync.clients if sync.clients is not None else [given]
+        self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
+        self.rank: int | None = 0
+        self.size, self._counted_rounds = 1, round_number()
+        self._missed: collections.Counter[int] = collections.Counter()  # each client's rounds that this process has not read
+        self._replayed: set[int] = set()
+        shuffles = list(map(reshuffles_of, self._clients))
+        users = collections.Counter(each for found in shuffles for each in found)
+        self._shuffled = {client for client, found in enumerate(shuffles) if found}
+        self._sharing = {client for client, found in enumerate(shuffles) if any(users[each] > 1 for each in found)}
+
+    @property
+    def client_datasets(self) -> list[tf.data.Dataset]:
+        return self._clients
+
+    def skip(self, steps: int) -> ClientInput:
+        """Skips nothing: each round has an iterator of its own."""
+        return self
+
+    @functools.cached_property
+    def steps(self) -> list[int]:
+        """The steps that each local client takes in a round."""
+        found = [self._sync.local_epochs * _count_batches(dataset) for dataset in self._clients]
+        if not all(found):
+            raise InvalidArgumentError("Each client must have samples.", empty_client=found.index(0), rank=self.rank)
+        return found
+
+    def sampled(self, round_number: int) -> list[int]:
+        """The indices of the local clients that take part in a round, on any rank."""
+        count = len(self._clients) if self._is_simulated else self.size
+        drawn = sample_clients(count, self._sync.fraction, self._sync.seed, round_number)
+        return drawn if self._is_simulated else [0] if self.rank in drawn else []
+
+    def clients(self, without: Iterable[int] = ()) -> list[int]:
+        """Those that this rank trains in this round."""
+        drawn = sorted(set(self.sampled(self._round())) - set(without))
+        if self.rank is None or not self._is_simulated:
+            return [] if self.rank is None else drawn
+        return assign_clients({client: self.steps[client] for client in drawn}, self.size)[self.rank]
+
+    @property
+    def dataset(self) -> tf.data.Dataset:
+        return self.batches_of(self.clients())
+
+    def batches_of(self, clients: list[int]) -> tf.data.Dataset:
+        """The batches of some clients in a round; one empty batch if there is no client."""
+        datasets, epochs = [self._clients[client] for client in clients], self._sync.local_epochs
+        if epochs > 1:  # the options keep tf.data from fusing a shuffle with the repeat
+            datasets = [dataset.with_options(tf.data.Options()).repeat(epochs) for dataset in datasets]
+        # With an empty first part, the iterators that Keras creates and never reads reshuffle nothing.
+        datasets.insert(0, tf.data.Dataset.from_tensors(tf.nest.map_structure(empty_like, self._spec)).take(0 if clients else 1))
+        # The spec has no batch size, which avoids a retrace for a client's last batch.
+        parts = [tf.data.experimental.from_variant(tf.data.experimental.to_variant(each), self._spec) for each in datasets]
+        return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
+
+    def fast_forward(self, clients: Iterable[int]) -> None:
+        """Reshuffles some clients' data as the earlier rounds did that this process has not read."""
+        _, epochs = self.steps, int(self._sync.local_epochs)  # counting may read the data, which comes first in any run
+        for number in range(self._counted_rounds, self._round()) if self._shuffled else ():
+            self._missed.update(self.sampled(number))
+        self._counted_rounds = self._round()
+        for client in sorted(self._shuffled & {*clients, *self._sharing}):
+            dataset = self._clients[client]
+            for _ in range(self._missed[client]):
+                self._missed[client] -= 1
+                for _ in range(epochs):
+                    replay_pass(dataset, uncounted_iterator, reads=must_read(dataset, is_first=client not in self._replayed))
+                    self._replayed.add(client)
+                if epochs > 1:  # `repeat` creates one more after its last pass
+                    with tf.device("CPU:0"):
+                        uncounted_iterator(dataset)
+
+    def begin_reading(self, clients: list[int]) -> None:
+        """Called before `batches_of` these clients are read."""
+        self.fast_forward(clients)
+        self._missed.subtract(clients)
+
+    def end_reading(self, iterator: tf.data.Iterator) -> None:
+        """Reads past the last batch, which may reshuffle, and would otherwise depend on prefetching."""
+        if self._shuffled:
+            iterator.get_next_as_optional()
+
+    def batch_like(self, *, may_read: bool) -> object:
+        return self._spec
+
+
+def _count_batches(dataset: tf.data.Dataset) -> int:
+    count = int(dataset.cardinality())
+    if count == tf.data.INFINITE_CARDINALITY:
+        raise InvalidArgumentError("The dataset of a client must be finite: remove `repeat()`.", cardinality="infinite")
+    return count if count >= 0 else int(dataset.reduce(0, lambda before, *batch: before + 1))
