@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wants_local
@@ -19,6 +20,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.accumulation import checking_updates
 from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
+from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 from tfdist.xla.scopes import outside_xla
 
@@ -145,6 +147,10 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         values = gradients if local or summed else all_reduce_gradients(gradients, variables)
         context = tf.distribute.get_replica_context()
         flag = context.all_reduce("SUM", 1.0 - _finite(gradients)) if local else tf.zeros([])
+        # The stages of an asynchronous pipeline share one count of accumulated batches, so a skipped one must add zeros.
+        adds_zeros = (
+            local and accumulates(self) and pipeline_features(getattr(current_call(), "model", None)).get(Feature.ASYNC_PIPELINE)
+        )
 
         def decide(distribution: tf.distribute.Strategy, values: list[Gradient], flag: tf.Tensor) -> None:
             first = [distribution.experimental_local_results(value)[0] for value in values]
@@ -152,7 +158,10 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
             total = runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
-            tf.cond(good, lambda: self._apply_step(distribution, values, step), lambda: self._skip(staleness))
+            if adds_zeros:
+                distribution.extended.call_for_each_replica(step, args=([tf.where(good, v, tf.zeros_like(v)) for v in first],))
+            if_good: _Step = (lambda _: None) if adds_zeros else step
+            tf.cond(good, lambda: self._apply_step(distribution, values, if_good), lambda: self._skip(staleness))
             if KERAS_3:  # Keras 2 unscales gradients before the all-reduce
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
