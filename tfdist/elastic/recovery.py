@@ -230,7 +230,8 @@ class ElasticRecovery(ScriptProgress):
             network = control.broadcast_bytes(dumps(self._planner.network, _NETWORK_CODECS))
             self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
-        self._state.redistribute_metrics()
+        if not (self._runner.sync.has_client_data and self._runner.sync.pending_steps):  # clients sum theirs when the round ends
+            self._state.redistribute_metrics()
         self._departures.record()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
         if self._retrier.is_aligned or Feature.SHARDING not in self._runner.features:

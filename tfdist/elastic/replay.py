@@ -70,7 +70,8 @@ class ReplayableStep:
 
         runner.inputs.is_sharded = True
         try:
-            return self._function(iter(batches) if passes_whole_batch(current_call()) else map(shard, batches))
+            is_whole = passes_whole_batch(current_call()) or runner.sync.has_client_data
+            return self._function(iter(batches) if is_whole else map(shard, batches))
         finally:
             runner.inputs.is_sharded = False
 
