@@ -15,7 +15,8 @@ from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError
+from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
 from tfdist.sync.policies.clients import ClientInput
@@ -221,3 +222,20 @@ def test_shuffled_clients_resume_exactly():
         with pytest.raises(InterruptedError):
             train(CheckpointAndResume(str(is_simulated)), Stop(2, 1))
         np.testing.assert_array_equal(train(CheckpointAndResume(str(is_simulated))), train())
+
+
+def averaging(rate=0.01, **settings):
+    return keras.optimizers.SGD(rate, momentum=0.9, use_ema=True, ema_momentum=0.6, **settings)
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_the_moving_average_is_that_of_the_rounds():
+    sync = FederatedAveraging(fraction=0.6, outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets())
+    strategy = tfdist.HierarchicalStrategy(sync=sync)
+    with strategy.scope():
+        model = linear_model(strategy, LossScaleOptimizer(averaging(RATE), 4.0))
+    model.fit(epochs=3, verbose=0)
+    rounds = [rule(sync, number, clients()) for number in range(keras.__version__ >= "3", 4)]  # Keras 2 counts the initial weights
+    np.testing.assert_allclose(model.get_weights()[0], functools.reduce(lambda old, new: 0.6 * old + 0.4 * new, rounds), atol=1e-5)
+    with strategy.scope(), refused(UnsupportedError, ema_overwrite_frequency=2):
+        linear_model(strategy, averaging(ema_overwrite_frequency=2)).fit(verbose=0)

@@ -31,6 +31,7 @@ class FederatedAveraging(Sync):
     steps, and `fit` takes no data. The batch size is that of a client. The optimizer state is reset for each client, including
     the step count that a schedule reads: to change the learning rate between rounds, use `LearningRateScheduler`. Batch
     normalization statistics are averaged like weights. A client that has not finished when the epoch ends is left out.
+    `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number of rounds.
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.

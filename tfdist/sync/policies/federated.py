@@ -23,6 +23,7 @@ from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
 from tfdist.sync.policies.base import statistics_of
 from tfdist.sync.policies.clients import ClientInput
+from tfdist.sync.policies.server_ema import check_ema, update_ema
 
 
 class FederatedRounds(WeightAveraging):
@@ -39,6 +40,7 @@ class FederatedRounds(WeightAveraging):
         self._has_own_data = sync.clients is None and self._group.size > 1
         self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
         self._totals: list[tf.Tensor] = []
+        self._averages: list[tf.Tensor] = []  # of `use_ema` when the round began; empty if the optimizer was not built
         self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
         self._anchors: dict[int, tf.Variable] = {}
 
@@ -85,7 +87,7 @@ class FederatedRounds(WeightAveraging):
 
     def record_written(self, variables: list[tf.Variable]) -> None:
         super().record_written(variables)
-        averaged = {id(weight) for weight in self._weights}
+        averaged = {id(weight) for weight in (*self._weights, *self._moving_averages())}
         if others := [each.name for each in variables if isinstance(each, MirroredVariable) and id(each) not in averaged]:
             raise UnsupportedStepError(
                 "`train_step` must not write frozen weights: they would leak between clients.", written=others
@@ -98,6 +100,7 @@ class FederatedRounds(WeightAveraging):
             raise UnsupportedError(
                 "FederatedAveraging resets only the compiled optimizer: use no other.", optimizers=len(others) + 1
             )
+        check_ema(model.optimizer)
         self._runner.initial_values.broadcast_new()
         self._begin_round(model)
         self._is_in_round = True
@@ -119,6 +122,8 @@ class FederatedRounds(WeightAveraging):
 
     def _end_round(self) -> None:
         self.end_steps()  # if a callback has ended the epoch
+        if self._client_ends:  # an unfinished client is left out
+            self._reset_client()
         self._counts.assign([self.steps, self._finished_samples])
         super()._end_round()
         self._round += 1
@@ -134,7 +139,11 @@ class FederatedRounds(WeightAveraging):
         return [unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"]
 
     def _round_variables(self) -> list[tf.Variable]:
-        return [*super()._round_variables(), *self._seeds()]
+        return [*super()._round_variables(), *self._moving_averages(), *self._seeds()]
+
+    def _statistics(self) -> list[tf.Variable]:
+        averages = set(map(id, self._moving_averages()))
+        return [each for each in super()._statistics() if id(each) not in averages]
 
     def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
         if not self._sync.proximal:
@@ -155,6 +164,7 @@ class FederatedRounds(WeightAveraging):
         trained = self._weights
         self._weights = [*trained, *statistics_of(model)]
         self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
+        self._averages = [tf.identity(first_copy(average)) for average in self._moving_averages()]
         if model.optimizer not in self._initial_slots:
             slots = OuterOptimizer(model.optimizer, self._start[: len(trained)]).state()
             self._initial_slots[model.optimizer] = [tf.identity(slot) for slot in slots]
@@ -169,6 +179,8 @@ class FederatedRounds(WeightAveraging):
             assign(weight, value)
         for slot, value in zip(optimizer_state(self._model.optimizer), self._initial_slots[self._model.optimizer], strict=True):
             assign(slot, value)
+        for average, value in zip(self._moving_averages(), self._averages, strict=False):
+            assign(average, value)
 
     def _purpose(self) -> str:
         return f"end round {self._round + 1}"
@@ -177,6 +189,5 @@ class FederatedRounds(WeightAveraging):
         return [share / max(self._finished_samples, 1) * total for total in self._totals]
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
-        if self._client_ends:  # an unfinished client is left out
-            self._reset_client()
         super()._apply(totals)
+        update_ema(self._model)
