@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 
@@ -16,7 +17,6 @@ from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.resumption import best_weights, callbacks_of, record_trained, Resumption
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
-from tfdist.compatibility import check_compatible, Feature
 from tfdist.integration.fit.loop import clear_resume_epoch, first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
@@ -31,6 +31,8 @@ from tfdist.state.position import TrainingPosition
 from tfdist.state.storage import storage_at, StorageError
 from tfdist.state.training_state import shard_of, signature, training_variables
 from tfdist.step.runner import runner_of, StepRunner
+
+_log = logging.getLogger(__name__)
 
 
 class CheckpointAndResume(ControlCallback):
@@ -93,14 +95,14 @@ class CheckpointAndResume(ControlCallback):
         self._shuffles: ShuffleState | None = None
         self._begun_at = self._saved = -1
         self._saved_step = self._step = self._next_step = 0
-        self._ended, self._has_warned = 0, False
+        self._ended, self._has_warned, self._has_skipped = 0, False, False
+        self._common_steps: int | None = 0  # of this epoch; 0 until its first has ended, None if all ranks take as many
         self._script: dict[str, object] = {}
         self._about: About = {}  # of the last save
         self._final_weights: list[Shard] = []
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         runner, storage = self._runner(), storage_at(self.directory)
-        check_compatible(runner.features, {Feature.MID_EPOCH_CHECKPOINTS: self.every_steps})
         self._begun_at, self._resumed, self._about = -1, None, {}
         discard(self.model)
         # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
@@ -121,7 +123,7 @@ class CheckpointAndResume(ControlCallback):
             self._saved = self._ended = self._resumed.position.epoch
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._epoch, self._saved_step = epoch, 0
+        self._epoch, self._saved_step, self._common_steps = epoch, 0, 0
         if self._begun_at < 0:
             self._begun_at = epoch
             if self._resumed is not None:
@@ -138,11 +140,13 @@ class CheckpointAndResume(ControlCallback):
             return
         is_due = self.every_steps is not None and batch - self._saved_step >= self.every_steps
         is_last = batch + 1 >= (self.params.get("steps") or math.inf)
-        if is_due and not is_last and batches_of_update(self.model.optimizer)[0] == 0:
+        if is_due and not is_last and self._can_save(batch):
             self._save(running_fit().epochs.position_within_epoch(self._epoch, batch))
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._next_step = batch + 1
+        if self.every_steps and self._common_steps == 0:
+            self._common_steps = self._runner().sync.common_steps()
         if self._resumed is not None:
             self._resumed.after_first_step(logs)
 
@@ -198,6 +202,20 @@ class CheckpointAndResume(ControlCallback):
 
     def _runner(self) -> StepRunner:
         return runner_of(self.model.distribute_strategy)
+
+    def _can_save(self, step: int) -> bool:
+        """Whether all ranks take this step, and have no accumulated gradients."""
+        pending = batches_of_update(self.model.optimizer)[0]
+        if not self._common_steps:
+            return not pending
+        if step < self._common_steps:
+            return not int(self._runner().group.barrier(lambda: "count accumulated batches", pending))
+        if step >= self._common_steps + (self.every_steps or 0) and not self._has_skipped:
+            self._has_skipped = True
+            _log.warning(
+                "`every_steps` saves nothing after step %d of this round, where a rank has no data left.", self._common_steps
+            )
+        return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
         if self._resumed is not None:

@@ -51,6 +51,8 @@ class Resumption:
         for number, weight in enumerate(model.weights if self._is_over and "last0" in checkpoint.shapes else ()):
             load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
         self._values = self._runner.state.snapshot(training_variables(model)) if self.position.step else []
+        if getattr(self._runner.sync, "repeats_round", False):
+            self.position = self._start = self.position._replace(step=0, read=0)
         running_fit().epochs.resume_at(model, self._start)
         shuffles.on_fast_forward()
         if self._is_stopped:
@@ -86,8 +88,8 @@ class Resumption:
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
         skip_to(self._start)
-        if self.position.step:
-            self._restore(has_metrics=bool(KERAS_3))
+        if self._about["place"]["step"]:
+            self._restore(has_metrics=bool(KERAS_3 and self.position.step))
         if self._start == self.position:
             self._shuffles.restore_step(self._counts if self.position.step else {})
             self._values = []  # the step would copy each variable whose value is held

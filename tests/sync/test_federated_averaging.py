@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+from unittest import mock
 
 import keras
 import numpy as np
@@ -15,7 +16,7 @@ from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import some_rows
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
@@ -144,8 +145,6 @@ def check_what_needs_common_steps_is_refused():
     model = linear_model(tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=datasets())))
     with refused(InvalidArgumentError, x=..., clients=5):
         model.fit(*some_rows(), verbose=0)
-    with refused(IncompatibleFeaturesError, federated=True, mid_epoch_checkpoints=2):
-        model.fit(verbose=0, callbacks=[CheckpointAndResume("steps", every_steps=2)])
 
 
 def test_clients_are_sampled_each_round_and_balanced_by_steps():
@@ -200,13 +199,13 @@ def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_
     assert last_rounds(0) == last_rounds(3)
 
 
-def train_shuffled(*callbacks, is_simulated=True, optimizer=None, options=None, **settings):
+def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, **settings):
     """Four rounds of clients that reshuffle; returns the weights and the last loss."""
     data, outer = shuffled_datasets(), keras.optimizers.SGD(1.0, momentum=0.5)
     sync = FederatedAveraging(2, 0.8, 0.1, outer, data if is_simulated else None)
-    strategy = tfdist.HierarchicalStrategy(sync=sync, **(options or {}))
+    strategy = tfdist.HierarchicalStrategy(sync=sync)
     with strategy.scope():
-        dropout = [keras.layers.Dropout(0.2, seed=1)] if settings.pop("drops", False) and keras.__version__ >= "3" else []
+        dropout = [keras.layers.Dropout(0.2, seed=1)] if drops and keras.__version__ >= "3" else []
         model = keras.Sequential([keras.Input((6,)), *dropout, keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
         model.compile(optimizer() if optimizer else keras.optimizers.SGD(0.01, momentum=0.5), "mse", **settings)
     history = model.fit(
@@ -217,11 +216,29 @@ def train_shuffled(*callbacks, is_simulated=True, optimizer=None, options=None, 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_shuffled_clients_resume_exactly():
-    for is_simulated in (True, False) if keras.__version__ >= "3" else (True,):
-        train = functools.partial(train_shuffled, is_simulated=is_simulated, drops=True)
-        with pytest.raises(InterruptedError):
-            train(CheckpointAndResume(str(is_simulated)), Stop(2, 1))
-        np.testing.assert_array_equal(train(CheckpointAndResume(str(is_simulated))), train())
+    """Between rounds; and within one, after a rank has finished a simulated client."""
+    steps = []
+    note = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda step, logs: steps.append(step))
+    for is_simulated, step in ((True, 10), (False, 4)) if keras.__version__ >= "3" else ((True, 10),):
+        train = functools.partial(train_shuffled, is_simulated=is_simulated, drops=True, optimizer=averaging)
+        for stop in (Stop(2, 1), Stop(3, step)):
+            with pytest.raises(InterruptedError):
+                train(CheckpointAndResume(str(step), every_steps=step), stop)
+        steps.clear()
+        resumed, whole = train(CheckpointAndResume(str(step)), note), train()
+        np.testing.assert_array_equal(resumed[:-1], whole[:-1])
+        assert resumed[-1] == (
+            whole[-1] if keras.__version__ >= "3" else pytest.approx(whole[-1])
+        )  # Keras 2 adds its metrics later
+        assert steps[0] == step
+
+
+def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):
+    decay = keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.9 * rate)
+    with pytest.raises(InterruptedError), mock.patch.object(ClientInput, "checksum", return_value=0):
+        train_shuffled(CheckpointAndResume(tmp_path, every_steps=10), decay, Stop(3, 10), optimizer=averaging)
+    resumed = train_shuffled(CheckpointAndResume(tmp_path), decay, optimizer=averaging)
+    np.testing.assert_array_equal(resumed, train_shuffled(decay, optimizer=averaging))
 
 
 def averaging(rate=0.01, **settings):

@@ -12,8 +12,6 @@ from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.cluster.launch import PREEMPTED
 from tfdist.cluster.outcome import record_outcome
 from tfdist.comm.coordinator import Coordinator
-from tfdist.compatibility import check_compatible, Feature
-from tfdist.errors import IncompatibleFeaturesError
 from tfdist.preemption.signals import DeferredSignals
 from tfdist.step.runner import runner_of
 
@@ -65,9 +63,7 @@ class PreemptionHandler:
         self._is_active = bool(self._savers) or self._coordinator.is_elastic
         if self._is_active:
             self._signals.install(over_handlers=bool(self._savers))
-            with contextlib.suppress(IncompatibleFeaturesError):
-                check_compatible(self._runner.features, {Feature.MID_EPOCH_CHECKPOINTS: True})
-                self._stops_within_epoch = True
+            self._stops_within_epoch = not self._runner.sync.has_client_data  # a rank may have finished its clients
 
     def end_steps(self) -> None:
         """After all callbacks' `on_train_batch_end`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import zlib
 from collections.abc import Callable, Iterable
 
 import tensorflow as tf
@@ -71,6 +72,10 @@ class ClientInput(BatchSource):
         if self.rank is None or not self._is_simulated:
             return [] if self.rank is None else drawn
         return assign_clients({client: self.steps[client] for client in drawn}, self.size)[self.rank]
+
+    def checksum(self) -> int:
+        """Identifies these clients and their numbers of steps."""
+        return zlib.crc32(str([(client, self.steps[client]) for client in self.clients()]).encode())
 
     @property
     def dataset(self) -> tf.data.Dataset:

@@ -17,7 +17,8 @@ from tfdist.data.datasets.per_rank import check_per_rank_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.variables import MirroredVariable
-from tfdist.state.store import assign
+from tfdist.state.store import assign, Snapshot
+from tfdist.state.training_state import training_variables
 from tfdist.step.runner import StepRunner
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
@@ -30,6 +31,7 @@ class FederatedRounds(WeightAveraging):
     """Trains this rank's clients one after the other, each from the weights of the round."""
 
     has_client_data = True
+    repeats_round = True  # whether a checkpoint within a round resumes at its start, since ranks had other clients
     _sync: FederatedAveraging
     _input: ClientInput
 
@@ -39,6 +41,7 @@ class FederatedRounds(WeightAveraging):
         self._is_in_round = False
         self._has_own_data = sync.clients is None and self._group.size > 1
         self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
+        self._client_state: Snapshot = []  # while resuming
         self._totals: list[tf.Tensor] = []
         self._averages: list[tf.Tensor] = []  # of `use_ema` when the round began; empty if the optimizer was not built
         self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
@@ -54,6 +57,7 @@ class FederatedRounds(WeightAveraging):
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
+        self.repeats_round = True
         if self._has_own_data and not KERAS_3:
             raise UnsupportedError("FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__)
         if (split := arguments.get("validation_split")) and self._has_own_data:
@@ -111,6 +115,10 @@ class FederatedRounds(WeightAveraging):
         self._totals, self._finished_samples = [tf.zeros_like(start) for start in self._start], 0
         return sum(steps)
 
+    def common_steps(self) -> int:
+        self._localize_weights()
+        return -int(self._group.all_reduce_max(-self._client_ends[-1], "count the steps of a round"))
+
     def end_steps(self) -> None:
         super().end_steps()
         if self._client_ends and self.steps == self._client_ends[0]:
@@ -152,12 +160,37 @@ class FederatedRounds(WeightAveraging):
         return [tf.convert_to_tensor(gradient) + pull for gradient, pull in zip(gradients, pulls, strict=True)]
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        return {**super().state_dict(model), "rounds": np.array(self._round)}
+        saved, gather = {**super().state_dict(model), "rounds": np.array(self._round)}, self._group.all_gather_stacked
+        if self.steps:
+            saved["clients"] = gather(np.array([self._input.checksum(), self._finished_samples], np.int64))
+            saved |= {f"total{i}": gather(total.numpy()) for i, total in enumerate(self._totals) if saved["clients"][:, 1].any()}
+            saved |= {f"average{i}": average.numpy() for i, average in enumerate(self._averages)}
+        return saved
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
-        super()._restore(model, saved)
+        """Within a round it is called twice: callbacks begin the epoch with the common weights, and then the clients continue."""
         self._round = int(saved["rounds"])
         self._input.fast_forward([] if self._sync.clients else [0])  # the next `fit` may read this rank's own data too
+        if "clients" not in saved:
+            super()._restore(model, saved)
+            return
+        rank, rows = self._group.rank, saved["clients"]
+        if not self._is_in_round:
+            differs = len(rows) != self._group.size or rows[rank, 0] != self._input.checksum()
+            self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
+            self._client_state = [] if self.repeats_round else self._runner.state.snapshot(training_variables(model))
+        for index, weight in enumerate([*map(unwrap, model.trainable_weights), *statistics_of(model)]):
+            assign(weight, saved[f"round{index}"])
+        super()._restore(model, {**saved, "round": saved["round"][:0]})  # without any rank's own state
+        self._averages = [tf.constant(saved[f"average{i}"]) for i in range(len(self._averages)) if f"average{i}" in saved]
+        self._reset_client()
+        if self._is_in_round and not self.repeats_round:
+            self._runner.state.restore(self._client_state)
+            self._counts.assign(saved["round"][rank])
+            self._client_state, self._finished_samples = [], int(rows[rank, 1])
+            self._client_ends = [end for end in self._client_ends if end > self.steps]
+            if self._finished_samples:
+                self._totals = [tf.constant(saved[f"total{i}"][rank]) for i in range(len(self._totals))]
 
     def _begin_round(self, model: keras.Model) -> None:
         super()._begin_round(model)
