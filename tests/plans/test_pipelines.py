@@ -8,6 +8,7 @@ from tfdist.plans.pipelines import neighbours, pipelines_of
 
 def test_literal_tables():
     assert pipelines_of(8, 4) == [(0, 2, 4, 6), (1, 3, 5, 7)]
+    assert pipelines_of(8, 4, has_local_steps=True) == [(0, 1, 2, 3), (4, 5, 6, 7)]
     assert pipelines_of(3, 1) == [(0,), (1,), (2,)]
     assert neighbours([(0, 2), (1, 3)], 0) == [(0, 2), (1, 3)]
     assert neighbours([(0, 2), (1, 3)], 1) == [(0,), (2,), (1,), (3,)]

@@ -17,7 +17,7 @@ class EpochAveragingPolicy(LocalStepPolicy):
     has_local_state = True
 
     def _round_variables(self):
-        return [unwrap(weight) for weight in self._model.trainable_weights]
+        return [self._peers.held(unwrap(weight)) for weight in self._model.trainable_weights]
 
     def _deltas(self, share):
         return [share * first_copy(weight) for weight in self._round_variables()]

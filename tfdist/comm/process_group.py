@@ -45,9 +45,11 @@ class ProcessGroup:
         is_isolated: Whether tensor collectives stay within this rank, as in the local step of a sync policy.
         has_constants: Whether a graph was built with the numbers of `world`, and must be traced again when they change.
         first_random_stream: The first stream of random numbers of this rank's replicas; it stays when ranks change.
+        ranks_per_model: How many consecutive ranks train one copy of the model in local steps: those of a pipeline.
     """
 
     is_isolated = has_constants = False
+    ranks_per_model = 1
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         self._control, self._backend = communicator
@@ -155,7 +157,7 @@ class ProcessGroup:
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
         """The same after local steps; returns this rank's share of their samples."""
         total = int(self._global_executor.barrier(purpose, samples, self.last_fingerprint))
-        return samples / total if total else 1 / self.global_world.size
+        return self.ranks_per_model * (samples / total if total else 1 / self.global_world.size)
 
     def record_fingerprint(self, fingerprint: tf.Tensor) -> None:
         """Keeps the fingerprint of the batch that was read, for the next step's barrier."""

@@ -36,4 +36,6 @@ class BatchReader:
         if owners is not None and owners.place == 0 and strategy.check_input != "off":
             # Only the batches of the first stages are trained on, each pipeline taking a shard.
             strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+        elif owners is not None:  # a round would compare that of the last validation batch
+            strategy.extended.group.record_fingerprint(tf.constant(0, tf.int64))
         return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))

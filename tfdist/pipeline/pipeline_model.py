@@ -254,6 +254,8 @@ class PipelineModel(keras.Model):
             runner.begin()
             if owners is not None:
                 owners.begin_epoch(self, [part.model.variables for part in self._hidden.cut.parts])
+        elif owners is not None:
+            owners.continue_epoch(self, (part.model.variables for part in self._hidden.cut.parts))
         self._hidden.iterator = iterator
         runner.train(batches)
         if is_last:

@@ -14,7 +14,7 @@ class ReplicaExchange:
 
     def __init__(self, runner: StepRunner, owners: StageRanks, variables: Sequence[tf.Variable]) -> None:
         self._runner, self._owners, self._variables = runner, owners, list(map(unwrap, variables))
-        self.size, self._reductions = len(owners.pipelines), 0
+        self.size, self._reductions = 1 if runner.group.is_isolated else len(owners.pipelines), 0
 
     def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies stay equal."""
@@ -25,11 +25,15 @@ class ReplicaExchange:
             if index not in others:
                 with tf.control_dependencies(list(totals.values())):  # one order on all ranks
                     (totals[index],) = self._runner.exchange_dense([gradients[index]], self._owners.tied[variable.tfdist_places])
-        return [totals[index] for index in range(len(gradients))]
+        sums, runner, step = [totals[index] for index in range(len(gradients))], self._runner, self._runner.context.step
+        if not (runner.group.is_isolated and sums and step):
+            return sums
+        found = runner.sync.exchange(sums, self._variables, None if step.is_accumulated else step.samples)
+        return sums if found is sums else runner.data_parallel.tie(self._variables, found)
 
     def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         reducer, step = self._owners.reducer, self._runner.context.step
-        if reducer is None or step is None or not tensors:
+        if reducer is None or self.size == 1 or step is None or not tensors:
             return self._owners.all_reduce_over_pipelines(tensors)
         name = f"weights {self._variables[0].tfdist_order}-{self._variables[-1].tfdist_order}"
         step.reducer_state = self._runner.compression_state.current().within(name)

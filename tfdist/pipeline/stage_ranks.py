@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
@@ -21,8 +21,9 @@ from tfdist.errors import UnsupportedError
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.pipelines import neighbours, pipelines_of
 from tfdist.state.chunks import view_of
-from tfdist.state.placement import ACCUMULATED, Owned, PARTIAL, placement_of, set_placement
+from tfdist.state.placement import ACCUMULATED, Owned, PARTIAL, PER_RANK, placement_of, set_placement
 from tfdist.step.components import Pairs
+from tfdist.step.features import pipeline_features
 from tfdist.step.partition import PartitionedUpdater
 from tfdist.step.runner import StepRunner
 
@@ -53,8 +54,11 @@ class StageRanks(PartitionedUpdater):
         epoch: The number of started epochs, which identifies the messages of an interrupted one.
     """
 
-    def __init__(self, runner: StepRunner, backend: Backend, size: int, shard_groups: Sequence[Sequence[int]]) -> None:
-        self.pipelines = pipelines_of(runner.group.size, size)
+    def __init__(
+        self, runner: StepRunner, backend: Backend, size: int, shard_groups: Sequence[Sequence[int]], *, has_local_steps: bool
+    ) -> None:
+        self.pipelines = pipelines_of(runner.group.size, size, has_local_steps=has_local_steps)
+        self._rank = runner.group.rank  # the group says 0 in a local step
         transport = backend.transport
         if transport is None:
             raise UnsupportedError("Stages send each other messages: use communicator='mpi' or 'tcp'.", communicator=backend.name)
@@ -79,7 +83,14 @@ class StageRanks(PartitionedUpdater):
                 self.before = Link(Outbox(back), Inbox(there))
         self.epoch = 0
         self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}  # and their averages, as in `_held`
-        self.tied: dict[tuple[int, ...], Subgroup] = {}  # by the places in a pipeline that share a weight
+        self._trained: set[int] = set()
+        self._tied: dict[tuple[int, ...], Subgroup] = {}
+        self.tied_in_pipeline: dict[tuple[int, ...], Subgroup] = {}
+
+    @property
+    def tied(self) -> dict[tuple[int, ...], Subgroup]:
+        """The ranks that sum a tied weight's gradient in this step, by the places in a pipeline that share it."""
+        return self.tied_in_pipeline if self._group.is_isolated else self._tied
 
     @property
     def features(self) -> Features:
@@ -87,6 +98,9 @@ class StageRanks(PartitionedUpdater):
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         """Ends an epoch that was interrupted; a pipeline itself gives the optimizer the gradients of its own stages."""
+        if trains and self._runner.sync.has_local_steps and not pipeline_features(call.model):
+            message = "`sync` acts on the stages of this strategy's pipelines: train a PipelineModel, or omit `pipelined`."
+            raise UnsupportedError(message, model=type(call.model).__name__, pipelined=self.along.size)
         self.end_epoch()
 
     def stages(self, count: int) -> range:
@@ -105,9 +119,12 @@ class StageRanks(PartitionedUpdater):
             variable.tfdist_owner, variable.tfdist_places, variable.tfdist_order = places[0], places, index
             ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
             variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
-            if len(places) > 1 and places not in self.tied:
+            if len(places) > 1 and places not in self._tied:
                 others = [[rank] for rank in range(self._group.size) if rank not in ranks]
-                self.tied[places] = self._group.split([ranks, *others])
+                self._tied[places] = self._group.split([ranks, *others])
+                if self._runner.sync.has_local_steps:
+                    inside = [[pipeline[place] for place in places] for pipeline in self.pipelines]
+                    self.tied_in_pipeline[places] = self._group.split([*inside, *others])
         for place, replicas in enumerate(zip(*self.pipelines, strict=True)) if self._shard_groups else ():
             trained = [each for each, found in users.values() if found == {place} and getattr(each, "trainable", False)]
             self._assign_shards(trained, [group for group in self._shard_groups if group[0] in replicas])
@@ -119,8 +136,15 @@ class StageRanks(PartitionedUpdater):
             variable.tfdist_updaters = tuple(ranks[found[index]] for ranks, found in zip(groups, owners, strict=True))
 
     def begin_epoch(self, model: keras.Model, stages: Sequence[Sequence[tf.Variable]]) -> None:
-        """Frees the weights and optimizer state of other ranks' stages."""
-        self.epoch += 1
+        """Discards the messages of earlier epochs, and releases other ranks' stages."""
+        self.epoch, self._weights = self.epoch + 1, {}
+        self.continue_epoch(model, stages)
+
+    def continue_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
+        """Frees the weights and optimizer state of other ranks' stages, if they are gathered, as by a callback's `evaluate`."""
+        if self._weights:
+            return
+        self._trained = {id(unwrap(each)) for each in model.trainable_weights}
         self._weights = {id(each): (each, each) for variables in stages for each in map(unwrap, variables)}
         set_placement(accumulators_of(model.optimizer), ACCUMULATED)  # the step does so for this rank's stages only
         for name, slot, variable in _named_slots(model.optimizer, model.trainable_variables):
@@ -141,16 +165,21 @@ class StageRanks(PartitionedUpdater):
 
     def end_epoch(self) -> None:
         """Gathers all weights on all ranks, for validation, saving and callbacks."""
+        if self._runner.sync.steps:  # pipelines differ until the round has ended, after which this is called again
+            return
         self._gather(held for held, _ in self._weights.values())
         self._weights = {}
 
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
-        for held, variable in self._held(optimizer) if self._weights else ():  # owners are assigned when an epoch starts
+        is_local = self._runner.sync.has_local_state  # then optimizer state differs by pipeline, also between epochs
+        for held, variable in self._held(optimizer) if self._weights or is_local else ():
             ranks = variable.tfdist_holders if id(held) in self._weights else variable.tfdist_updaters
-            if self._group.rank not in ranks and held.shape.rank:
+            if self._rank not in ranks and held.shape.rank:
                 with tf.device(first_copy(held).device):
                     fill(first_copy(held), tf.zeros([0, *held.shape[1:]], held.dtype))
-            set_placement([held], Owned(ranks[0], is_mine=self._group.rank in ranks))
+            set_placement([held], placement := Owned(ranks[0], is_mine=self._rank in ranks))
+            if is_local and (held is not variable or id(held) in self._trained):
+                placement.key, placement.is_by_host = PER_RANK.key, bool(self._shard_groups) and id(held) not in self._weights
 
     def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
         slots = [pair for pair in super()._held(optimizer) if placement_of(pair[0]) is not PARTIAL]
@@ -158,31 +187,31 @@ class StageRanks(PartitionedUpdater):
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         check_slots(optimizer)
-        return [(gradient, variable) for gradient, variable in pairs if self._group.rank in variable.tfdist_updaters]
+        return [(gradient, variable) for gradient, variable in pairs if self._rank in variable.tfdist_updaters]
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         for variable, value in zip(variables, self.from_owners(variables, lambda each: first_copy(each).read_value()), strict=True):
-            if self._group.rank not in variable.tfdist_updaters:
+            if self._rank not in variable.tfdist_updaters:
                 first_copy(variable).assign(value, read_value=False)
 
     def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
         """All-gathers among the replicas of a stage; each has the state of a tied weight."""
-        found = {id(each): compute(each) for each in variables if self._group.rank in each.tfdist_updaters}
+        found = {id(each): compute(each) for each in variables if self._rank in each.tfdist_updaters}
         for dtype in dict.fromkeys(each.dtype for each in variables if self.is_sharded and not is_tied(each)):
             alike = [each for each in variables if each.dtype == dtype and not is_tied(each)]
             shards = {rank: [each for each in alike if rank in each.tfdist_updaters] for rank in self._sharers}
             sizes = {rank: sum(each.shape.num_elements() for each in shard) for rank, shard in shards.items()}
-            padding = tf.zeros([max(sizes.values()) - sizes[self._group.rank]], dtype)
-            own = join([*(tf.cast(found[id(each)], dtype) for each in shards[self._group.rank]), padding])
+            padding = tf.zeros([max(sizes.values()) - sizes[self._rank]], dtype)
+            own = join([*(tf.cast(found[id(each)], dtype) for each in shards[self._rank]), padding])
             rows = tf.reshape(self.shards.all_gather(own, "tfdist.stage.weights"), [len(shards), -1])
             for index, (rank, shard) in enumerate(shards.items()):
-                if shard and rank != self._group.rank:
+                if shard and rank != self._rank:
                     found.update(zip(map(id, shard), split(rows[index, : sizes[rank]], shard), strict=True))
         return [found[id(each)] for each in variables]
 
     def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """All-reduces tensors of one dtype over the ranks that have the same stages."""
-        if len(self.pipelines) == 1 or not tensors:
+        """All-reduces tensors of one dtype over the ranks that have the same stages, unless the step is local."""
+        if len(self.pipelines) == 1 or self._group.is_isolated or not tensors:
             return list(tensors)
         return self._runner.exchange_dense(tensors, within=self.peers)
 

@@ -18,6 +18,7 @@ from tfdist._compat.variables import unwrap
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.update_hook import hook_updates
+from tfdist.pipeline.layers.keras_versions import loss_scale, rescale
 from tfdist.pipeline.stage_exchange import ReplicaExchange
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.step.components import Pairs
@@ -60,18 +61,29 @@ def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owne
         for inner in leaves(optimizer):
             if getattr(inner, "global_clipnorm", None):
                 stack.enter_context(_having(inner, _clipping(inner, exchange)))
+        gradients, is_isolated = [gradient for gradient, _ in pairs], runner.group.is_isolated
         if is_local:
+            gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
             with runner.context.having_share(tf.constant(1 / exchange.size)):  # of the noise that a callback may add
-                optimizer.apply_gradients(pairs)
+                optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return
-        context = tf.distribute.get_replica_context()
-        totals = context.merge_call(lambda _: exchange.exchange([gradient for gradient, _ in pairs]))
-        if hasattr(optimizer, "dynamic_growth_steps"):  # all ranks skip a step in which any stage has overflowed
-            is_finite = tf.reduce_all([tf.reduce_all(tf.math.is_finite(total)) for total in totals])
-            factor = tf.where(context.all_reduce("SUM", tf.cast(~is_finite, tf.float32)) > 0, math.nan, 1.0)
-            totals = [total * tf.cast(factor, total.dtype) for total in totals]
+        if is_isolated and KERAS_3:  # the sync policy may delay the gradients or add to them
+            gradients = rescale(optimizer, gradients, loss_scale(optimizer))
+        totals = tf.distribute.get_replica_context().merge_call(lambda _: exchange.exchange(gradients))
+        totals = _spread_overflow(optimizer, rescale(optimizer, totals) if is_isolated else totals, owners)
         if pairs:
             apply_reduced(optimizer, totals, variables)
+
+
+def _spread_overflow(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], owners: StageRanks) -> list[tf.Tensor]:
+    """With loss scaling, makes the gradients NaN if those of any stage have overflowed, so that all skip the step."""
+    if not hasattr(optimizer, "dynamic_growth_steps"):
+        return gradients
+    runner, context = runner_of(tf.distribute.get_strategy()), tf.distribute.get_replica_context()
+    own = tf.cast(~tf.reduce_all([tf.reduce_all(tf.math.is_finite(each)) for each in gradients]), tf.float32)
+    flags = owners.along.all_gather(own[None], "tfdist.stage.flag") if runner.group.is_isolated else context.all_reduce("SUM", own)
+    factor = tf.where(tf.reduce_sum(flags) > 0, math.nan, 1.0)
+    return [each * tf.cast(factor, each.dtype) for each in gradients]
 
 
 def _narrowed(inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]) -> dict[str, object]:

@@ -212,7 +212,10 @@ class Stages:
         """This pipeline's shard of each minibatch, with its share of the samples."""
         if self._owners is not None and len(self._owners.pipelines) > 1:
             place = self._owners.pipeline, len(self._owners.pipelines)
-            return [shard_of(batch, *place) for batch in batches]
+            shards = [shard_of(batch, *place) for batch in batches]
+            if not self._runner.group.is_isolated:
+                return shards
+            batches = [batch for batch, _ in shards]
         if self._runner.group.is_isolated and (step := self._runner.context.step):  # a local step, which has one batch
             step.samples = samples = count_samples(batches[0])
             self._runner.sync.record_samples(samples)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from tfdist.errors import InvalidArgumentError
 
 
-def pipelines_of(size: int, ranks: int) -> list[tuple[int, ...]]:
+def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> list[tuple[int, ...]]:
     """Divides `size` ranks into pipelines of `ranks` ranks, and returns the ranks of each pipeline by stage.
 
     ```
@@ -16,10 +16,12 @@ def pipelines_of(size: int, ranks: int) -> list[tuple[int, ...]]:
     ```
 
     Ranks are numbered host by host. Replicas of a stage are neighbours, since the gradients that they all-reduce are larger than
-    the activations between stages.
+    the activations between stages. With local steps, only stages wait for each other, so they are neighbours instead.
     """
     if ranks < 1 or size % ranks:
         raise InvalidArgumentError("`pipelined` must be a positive divisor of the number of ranks.", pipelined=ranks, ranks=size)
+    if has_local_steps:
+        return [tuple(range(first, first + ranks)) for first in range(0, size, ranks)]
     return [tuple(range(first, size, size // ranks)) for first in range(size // ranks)]
 
 

@@ -55,8 +55,8 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
             state[f"pending{index}"] = Shard(pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group))
         elif placement is ACCUMULATED:
             state[f"pending{index}"] = Shard.whole(np.zeros(0))
-        elif placement is REPLICATED and id(variable) in pending_ids and group.global_world.is_elastic:  # the sum over replicas
-            state[f"pending{index}"] = Shard.whole(placement.read_local(variable)[None])
+        elif (placement is REPLICATED or placement.is_sharded) and id(variable) in pending_ids and group.global_world.is_elastic:
+            state[f"pending{index}"] = shard_of(variable, group)._replace(shape=(1, *variable.shape))  # the sum over replicas
     return state
 
 
@@ -67,16 +67,21 @@ def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
         is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ  # no single copy has its value
         return Shard.whole(placement.save(variable, group) if is_aggregated else placement.read_local(variable))
     if placement in (PARTIAL, PER_RANK):
-        return Shard.row(placement.read_local(variable), group.rank, group.size)
+        return Shard.row(placement.read_local(variable), *_row(placement, group))
     shape, span = tuple(variable.shape), placement.local_range(variable)
-    if placement.key == PER_RANK.key:  # sharded within hosts that take local steps: stacked by host
-        start = _host_index(group) * math.prod(shape) if span else 0
-        shape, span = (group.world.topology.num_hosts, *shape), range(start + span.start, start + span.stop)
+    if placement.key == PER_RANK.key:  # sharded within the hosts or pipelines that take local steps
+        row, rows = _row(PER_RANK, group, is_by_host=not isinstance(placement, Owned) or placement.is_by_host)
+        start = row * math.prod(shape) if span else 0
+        shape, span = (rows, *shape), range(start + span.start, start + span.stop)
     return Shard(placement.read_local(variable), shape, span)
 
 
-def _host_index(group: ProcessGroup) -> int:
-    return next(index for index, ranks in enumerate(group.world.topology.groups) if group.rank in ranks)
+def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> tuple[int, int]:
+    """This rank's row of an array that is stacked by rank, pipeline or host, and the number of rows."""
+    hosts, ranks = group.world.topology.groups, group.ranks_per_model if kind is PER_RANK else 1
+    if is_by_host:
+        return next(index for index, host in enumerate(hosts) if group.rank in host), len(hosts)
+    return group.rank // ranks, group.size // ranks
 
 
 def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
@@ -109,7 +114,7 @@ def load_variables(
                 for copy, values in zip(copies(variable), pending.reshape(len(copies(variable)), *variable.shape), strict=True):
                     copy.assign(values)
         elif saved_replicas and not keeps_local_state:  # only their sum counts
-            total = checkpoint.sum_rows(name, range(saved_replicas), range(variable.shape.num_elements()))
+            total = checkpoint.sum_rows(name, range(saved_replicas), placement_of(variable).local_range(variable))
             share = total / (1 if id(variable) in reduced else replicas)
             placement_of(variable).write_local(variable, share.astype(variable.dtype.as_numpy_dtype))
 
@@ -139,10 +144,10 @@ def load_variable(
         values = convert(checkpoint.read(name, span))
     else:
         rows = range(checkpoint.shapes[name][0])
-        is_by_host = saved_as is PER_RANK and isinstance(placement, Owned)
+        is_by_host = saved_as is PER_RANK and isinstance(placement, Owned) and placement.is_by_host
         if saved_as is PER_RANK and group.global_world.is_elastic and len(rows) != group.size:  # it shards only in the first step
             is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
-        own, count = (_host_index(group), group.world.topology.num_hosts) if is_by_host else (group.rank, group.size)
+        own, count = _row(saved_as, group, is_by_host=is_by_host)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
         values = checkpoint.sum_rows(name, rows if is_mean else rows[own::count], span, convert)
         values = values / len(rows) if is_mean else values

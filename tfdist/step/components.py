@@ -91,8 +91,13 @@ class SyncPolicy(Component):
         staleness: By how many steps gradients are delayed in local steps.
     """
 
-    has_local_steps = has_client_data = False
+    has_local_steps = has_local_state = has_client_data = False
     staleness = 0
+
+    @property
+    def steps(self) -> int:
+        """This rank's local steps since the last synchronization."""
+        return 0
 
     @property
     def pending_steps(self) -> int | None:

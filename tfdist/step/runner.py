@@ -32,6 +32,7 @@ from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater, Weights
 from tfdist.step.context import StepContext
+from tfdist.step.data_parallel import DataParallelGroup
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
@@ -67,6 +68,7 @@ class StepRunner:
 
     Attributes:
         group: The process group.
+        data_parallel: The ranks among which `sync` acts.
         context: The step that runs, and each replica's share of its batch.
         inputs: The dataset that is read.
         state: The state store.
@@ -82,6 +84,7 @@ class StepRunner:
         self.recovery, self.sync, self.weights, self.updater = Recovery(), SyncPolicy(), Weights(), Updater()
         self.noise_scale_meter: NoiseScaleMeter | None = None
         self.stage: StageExchange | None = None
+        self.data_parallel = DataParallelGroup(group)
 
     @property
     def components(self) -> Sequence[Component]:
@@ -130,6 +133,7 @@ class StepRunner:
             results = run_with_xla(self.context, step, traced, jit, is_repeatable=not is_sharded) if compiles else traced()
             if group.is_isolated:
                 self.sync.record_written(list(step.written.values()))
+                self.data_parallel.publish_metrics(list(step.written.values()))
             group.is_isolated = False
             self.initial_values.broadcast_new()
         finally:
@@ -227,7 +231,7 @@ class StepRunner:
 
     def exchange_deltas(self, deltas: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
         """All-reduces what local steps have changed, after `round_barrier`; compressed if a state holds the residuals."""
-        return self.group.all_reduce([[delta] for delta in deltas], state)
+        return self.data_parallel.all_reduce(deltas, state)
 
     def begin_exchange(self, packed: np.ndarray) -> Future[np.ndarray]:
         """Starts an all-reduce over all ranks that runs beside local steps, and may overwrite the array."""

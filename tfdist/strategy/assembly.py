@@ -26,6 +26,7 @@ from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.pipeline.stage_replicas import StageReplicas
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.sharding.redundant import RedundantSharding
 from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
@@ -37,6 +38,7 @@ from tfdist.strategy.gradient_path import GradientPath, Library
 from tfdist.strategy.preflight import versions
 from tfdist.sync.base import Sync
 from tfdist.sync.policies.registry import policy_for
+from tfdist.sync.policies.stage_state import StageState
 
 _log = logging.getLogger(__name__)
 
@@ -128,8 +130,15 @@ def assemble(options: Options) -> Assembly:
     reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, [] if options.shard_weights else groups)
     executor = create_executor(communicator, coordinator, devices, reduction)
     # Federated clients are simulated in one process too.
-    if sync is not None and topology.size == 1 and not backend.is_elastic and Feature.FEDERATED not in sync.features:
-        notice(_log, "There is only one process: sync=%s does nothing.", type(sync).__name__)
+    if (
+        sync is not None
+        and topology.size == max(options.pipelined, 1)
+        and not backend.is_elastic
+        and Feature.FEDERATED not in sync.features
+    ):
+        notice(
+            _log, "There is only one %s: sync=%s does nothing.", "pipeline" if topology.size > 1 else "process", type(sync).__name__
+        )
         sync = None
     if sync is not None:
         check_compatible(features)
@@ -149,12 +158,15 @@ def assemble(options: Options) -> Assembly:
     elif options.shard_weights and control.rank == 0:
         notice(_log, "There is only one process to shard over: shard_weights=%r does nothing.", options.shard_weights)
     if options.pipelined > 1:
-        runner.updater = StageRanks(runner, backend, options.pipelined, groups)
+        runner.updater = owners = StageRanks(runner, backend, options.pipelined, groups, has_local_steps=sync is not None)
+        if sync is not None:
+            runner.data_parallel = StageReplicas(runner, owners)
     if backend.is_elastic:
         runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, executor.host_reducer, options.algorithm)
     if sync is not None:
         runner.sync = policy = policy_for(sync)(sync, runner)
-        runner.state.register("background sync", policy)  # saved before "compression", whose residuals it may still be writing
+        # It is saved before "compression", whose residuals it may still be writing.
+        runner.state.register("background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy)
     synchronize_process_settings(world, control, coordinator)
     if isinstance(runner.recovery, ElasticRecovery):
         publish_backend(backend.name, runner.recovery.members, coordinator)

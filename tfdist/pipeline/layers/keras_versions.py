@@ -105,6 +105,8 @@ def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> N
     if KERAS_3:
         model._symbolic_build(data_batch=batch)
         return
+    if model.compiled_loss.built and (model.compiled_metrics is None or model.compiled_metrics.built):
+        return  # within an epoch, a rank may not have the weights to call the model
     outputs = model(batch[0], training=False)
     if not model.compiled_loss.built:
         model.compiled_loss.build(outputs)

@@ -18,7 +18,8 @@ from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_vari
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import copies, first_copy, optimizer_variables, optimizers_of, unwrap
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.state.placement import Owned, PARTIAL, PER_RANK, placement_of, REPLICATED, set_placement
+from tfdist.errors import UnsupportedError
+from tfdist.state.placement import Owned, PARTIAL, PER_RANK, Placement, placement_of, REPLICATED, set_placement
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
 from tfdist.step.features import optimizer_features
@@ -37,14 +38,21 @@ class WeightAveraging(LocalStepPolicy):
 
     def __init__(self, sync: LocalSGD | FederatedAveraging, runner: StepRunner) -> None:
         super().__init__(sync, runner)
+        if self._group.ranks_per_model > 1 and Feature.GLOBAL_CLIPPING in optimizer_features(sync.outer_optimizer):
+            message = "Each stage has an outer optimizer of its own, which cannot clip by the global norm: use `clipnorm`."
+            raise UnsupportedError(message, outer_optimizer=type(sync.outer_optimizer).__name__)
         self._outers: weakref.WeakKeyDictionary[keras.Model, list[OuterOptimizer]] = weakref.WeakKeyDictionary()
         self._weights: list[tf.Variable] = []
         self._start: list[tf.Tensor] = []
         self._has_local_slots = False
 
+    @property
+    def _held(self) -> list[tf.Variable]:
+        return list(map(self._peers.held, self._weights))
+
     def join(self, model: keras.Model) -> None:
         self._model = model
-        weights = [first_copy(unwrap(weight)) for weight in model.trainable_weights]
+        weights = [first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights]
         outers, parts = self._outers.get(model, []), self._fragments()
         is_same = len(outers) == len(parts) and all(o.fits(weights[p]) for o, p in zip(outers, parts, strict=True))
         if self._sync.outer_optimizer is not None and weights and not is_same:  # some layers may have been frozen
@@ -66,7 +74,7 @@ class WeightAveraging(LocalStepPolicy):
     def _begin_round(self, model: keras.Model) -> None:
         self.join(model)
         self._weights = [unwrap(weight) for weight in model.trainable_weights]
-        self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
+        self._start = [tf.identity(first_copy(weight)) for weight in self._held]
         for optimizer in optimizers_of(model):
             features = {**optimizer_features(optimizer), Feature.LOCAL_WEIGHTS: type(self._sync).__name__}
             if not any(placement_of(slot) is PARTIAL for slot in optimizer_state(optimizer)):
@@ -99,9 +107,14 @@ class WeightAveraging(LocalStepPolicy):
 
     def _localize_weights(self) -> None:
         """Marks what differs by rank after a round's first step, which may have built the optimizer."""
-        if placement_of(self._weights[0]) is not PER_RANK:
-            set_placement([*self._weights, *self._moving_averages()], PER_RANK)
+        if self.steps == 1 or placement_of(self._weights[0]).key != PER_RANK.key:
+            self._place_weights(PER_RANK)
             self._localize_slots()
+
+    def _place_weights(self, placement: Placement) -> None:
+        """Except those that a pipeline over ranks has placed."""
+        weights = [*self._weights, *self._moving_averages()]
+        set_placement([each for each in weights if not isinstance(placement_of(each), Owned)], placement)
 
     def _fragments(self) -> list[slice]:
         """The weights of each outer optimizer."""
@@ -109,22 +122,23 @@ class WeightAveraging(LocalStepPolicy):
 
     def _end_round(self) -> None:
         # A rank that is behind after a failure receives those of the others.
-        set_placement([*self._weights, *self._moving_averages()], REPLICATED)
+        self._place_weights(REPLICATED)
         super()._end_round()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        return [share * (start - first_copy(weight)) for start, weight in zip(self._start, self._weights, strict=True)]
+        return [share * (start - first_copy(weight)) for start, weight in zip(self._start, self._held, strict=True)]
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         new = [start - delta for start, delta in zip(self._start, totals, strict=True)]
         for index, part in enumerate(self._fragments()):
             new[part] = self._outer_step(index, totals[part])
-        for weight, value in zip(self._weights, new, strict=True):
+        for weight, value in zip(self._held, new, strict=True):
             assign(weight, value)
         self._start = new
 
     def _outer_step(self, fragment: int, deltas: list[tf.Tensor]) -> list[tf.Tensor]:
-        start = self._start[self._fragments()[fragment]]
+        part = self._fragments()[fragment]
+        start, deltas = self._start[part], self._peers.tie(self._weights[part], deltas)
         if self._model in self._outers:
             return self._outers[self._model][fragment].step(start, deltas)
         return [value - delta for value, delta in zip(start, deltas, strict=True)]
@@ -153,10 +167,11 @@ class WeightAveraging(LocalStepPolicy):
         super()._restore(model, saved)
         self._begin_round(model)
         if self.steps:
-            self._start = [tf.constant(saved[f"round{i}"]) for i in range(len(self._weights))]
+            self._start = [tf.constant(saved[f"round{i}"]) if tf.size(own) else own for i, own in enumerate(self._start)]
             self._localize_weights()
         for index, slot in enumerate(self.variables()):
-            slot.assign(saved.get(f"outer{index}", slot))
+            if slot.shape.num_elements():  # else it is of another stage
+                slot.assign(saved.get(f"outer{index}", slot))
 
     def _checkpoint_tag(self) -> str:
         outer, fragments = self._sync.outer_optimizer, getattr(self._sync, "fragments", 1)

@@ -26,6 +26,7 @@ from tfdist.step.components import SyncPolicy
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.base import Sync
+from tfdist.sync.policies.packing import resolved
 from tfdist.sync.policies.traced_exchange import TracedExchange
 
 _log = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ class LocalStepPolicy(SyncPolicy):
         if type(self)._deltas is LocalStepPolicy._deltas and type(self).exchange is LocalStepPolicy.exchange:
             message = "A sync policy must keep the ranks' weights equal: override `exchange`, or `_deltas` and `_apply`."
             raise UsageError(message, policy=type(self).__name__)
-        self._sync, self._runner, self._group = sync, runner, runner.group
+        self._sync, self._runner, self._group, self._peers = sync, runner, runner.group, runner.data_parallel
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
         self._residuals = ReducerState()  # the model's, from its first step on
         self._elastic_groups: list[ElasticSubgroup] = []
@@ -58,8 +59,8 @@ class LocalStepPolicy(SyncPolicy):
         self._checked_at, self._exchange_deltas = 0, TracedExchange(runner)
         if sync.features.get(Feature.BACKGROUND_SYNC):
             self._background = self._split_elastic(by_host=False)
-            if self._background is None and self._group.compresses:
-                self._background = self._group.split_reducer([range(self._group.size)])
+            if self._background is None and (self._group.compresses or self._group.ranks_per_model > 1):
+                self._background = self._group.split_reducer(self._peers.within([range(self._group.size)]))
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
         self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()
@@ -68,12 +69,11 @@ class LocalStepPolicy(SyncPolicy):
 
     @property
     def steps(self) -> int:
-        """This rank's local steps since the last synchronization."""
         return int(self._counts.numpy()[0])
 
     @property
     def samples(self) -> int:
-        """The samples of these steps."""
+        """The samples of those steps."""
         return int(self._counts.numpy()[1])
 
     @property
@@ -162,17 +162,20 @@ class LocalStepPolicy(SyncPolicy):
     def _reduce_round(self) -> None:
         """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
         share = self._group.round_barrier(self._purpose, self.samples)
-        deltas, written = self._deltas(share), self._statistics()
+        deltas, written = self._deltas(share), list(map(self._peers.held, self._statistics()))
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*deltas, *values])
         totals = self._exchange_deltas(deltas, self._residuals)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
             assign(variable, value) if total is None else total.assign(value)
+        self._peers.publish_metrics(written, ends_round=True)
         self._apply(totals)
 
     def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
         """Starts the all-reduce of what `pack_weighted` returned; each number has its own residuals."""
+        if len(packed) == 1:  # a stage has no weight of this fragment
+            return resolved(packed)
         self.handed_bytes += packed.nbytes
         if self._background is None:
             return self._runner.begin_exchange(packed)
@@ -226,10 +229,10 @@ class LocalStepPolicy(SyncPolicy):
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         """The state that a checkpoint needs besides variables; all ranks must call it."""
-        saved = {"way": np.array(self._checkpoint_tag()), "round": self._group.all_gather_stacked(self._counts.numpy())}
+        saved = {"way": np.array(self._checkpoint_tag()), "round": self._peers.all_gather_stacked(self._counts.numpy())}
         for index, statistic in _untrained_weights(self._model).items():
             if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
-                saved[f"statistic{index}"] = self._group.all_gather_stacked(first_copy(statistic).numpy())
+                saved[f"statistic{index}"] = self._peers.all_gather_stacked(first_copy(self._peers.held(statistic)).numpy())
         return saved | ({"cut off": np.array(True)} if self._is_cut_off else {})
 
     def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
@@ -252,11 +255,11 @@ class LocalStepPolicy(SyncPolicy):
         self._residuals = self._runner.compression_state.of_model(model).within("sync")  # the round may end before any step
         for subgroup in self._elastic_groups if "cut off" in saved else ():
             subgroup.stop()
-        counts, rank = saved["round"], self._group.rank
-        is_same_size = len(counts) == self._group.size
+        counts, rank = saved["round"], self._peers.rank
+        is_same_size = len(counts) == self._peers.size
         self._counts.assign(counts[rank] if is_same_size else [0, 0])
         for index, statistic in _untrained_weights(model).items():
-            if is_same_size and f"statistic{index}" in saved:
+            if is_same_size and f"statistic{index}" in saved and self._peers.held(statistic) is statistic:
                 assign(statistic, saved[f"statistic{index}"][rank])
 
 

@@ -25,9 +25,10 @@ class PeriodicAveraging(WeightAveraging):
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        hosts = self._group.global_world.topology.groups
+        hosts = self._peers.within(self._group.global_world.topology.groups) if sync.scope == "hosts" else ()
         self._host_group = (self._split_elastic(by_host=True) or self._group.split(hosts)) if sync.scope == "hosts" else None
-        self._device_group = self._group.split_on_devices(hosts) if isinstance(self._host_group, Subgroup) else None
+        may_use_devices = isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
+        self._device_group = self._group.split_on_devices(hosts) if may_use_devices else None
         self._is_local = self._is_traced_local = self._was_synchronous = False
 
     @property

@@ -106,9 +106,9 @@ class StaleGradients(LocalStepPolicy):
         # Weights stay equal only if all gradients go through `exchange`: nothing else synchronizes them.
         fingerprint = 0
         for weight in self._model.trainable_weights:
-            fingerprint = zlib.crc32(first_copy(unwrap(weight)).numpy().tobytes(), fingerprint)
+            fingerprint = zlib.crc32(first_copy(self._peers.held(unwrap(weight))).numpy().tobytes(), fingerprint)
         fingerprints = self._group.all_gather_stacked(np.array([fingerprint])).ravel().tolist()
-        if len(set(fingerprints)) > 1:
+        if fingerprints != fingerprints[: self._group.ranks_per_model] * self._peers.size:
             raise UnsupportedStepError(
                 "The weights of the ranks differ. With BoundedStaleness, `train_step` must pass its gradients to an optimizer "
                 "without all-reducing them itself.",

@@ -66,11 +66,11 @@ class StreamingRounds(PeriodicAveraging):
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         saved = {
             **super().state_dict(model),
-            "before": self._group.all_gather_stacked(np.array(self._sent_at)),
+            "before": self._peers.all_gather_stacked(np.array(self._sent_at)),
             "turns": np.array(self._turns),
         }
         if self._in_flight is not None:
-            weights = self._group.all_gather_stacked(self._in_flight.weights)
+            weights = self._peers.all_gather_stacked(self._in_flight.weights)
             saved |= {"sent": np.array(self._in_flight.fragment), "sums": self._in_flight.total.result(), "weights": weights}
         return saved
 
@@ -78,10 +78,12 @@ class StreamingRounds(PeriodicAveraging):
         super()._restore(model, saved)
         if not self.steps:
             return
-        self._turns, rank = int(saved["turns"]), self._group.rank
+        self._turns, rank = int(saved["turns"]), self._peers.rank
         self._sent_at = [(int(steps), int(samples)) for steps, samples in saved["before"][rank]]
-        if "sent" in saved:
+        if "sums" in saved:
             self._in_flight = InFlight(resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"]))
+        elif "sent" in saved:  # by stages with another cut; the fragment's next turn includes these changes
+            self._sent_at[int(saved["sent"])] = 0, 0
 
     def join(self, model: keras.Model) -> None:
         self._slices = plan_fragments([weight.shape.num_elements() for weight in model.trainable_weights], self._sync.fragments)
@@ -104,7 +106,7 @@ class StreamingRounds(PeriodicAveraging):
         if steps == now[0]:
             return
         part, weight = self._slices[index], now[1] - samples
-        weights = pack([first_copy(variable) for variable in self._weights[part]])
+        weights = pack([first_copy(variable) for variable in self._held[part]])
         packed = pack_weighted([pack(self._start[part]) - weights], weight).numpy()
         self._sent_at[index] = now
         self.exchanges += 1
@@ -124,5 +126,5 @@ class StreamingRounds(PeriodicAveraging):
         mean = total[:-1] / max(total[-1], 1)
         deltas, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
         self._start[part] = self._outer_step(index, deltas)
-        for variable, weight, value in zip(self._weights[part], before, self._start[part], strict=True):
+        for variable, weight, value in zip(self._held[part], before, self._start[part], strict=True):
             assign(variable, value + (first_copy(variable) - weight))

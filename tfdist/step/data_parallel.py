@@ -1,0 +1,47 @@
+"""The data-parallel group, on which a sync policy acts."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.reducers.reducer_state import ReducerState
+
+
+class DataParallelGroup:
+    """The ranks that hold the same weights as this one. By default that is all ranks, and each holds all weights."""
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+
+    @property
+    def rank(self) -> int:
+        return self._group.rank // self._group.ranks_per_model
+
+    @property
+    def size(self) -> int:
+        return self._group.size // self._group.ranks_per_model
+
+    def within(self, groups: Sequence[Sequence[int]]) -> Sequence[Sequence[int]]:
+        """Divides disjoint groups of ranks into their data-parallel groups."""
+        return groups
+
+    def held(self, variable: tf.Variable) -> tf.Variable:
+        """The variable if this group holds it, else an empty placeholder, so that indices are equal on all ranks."""
+        return variable
+
+    def all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
+        """Sums tensors between local steps; compressed if a state holds the residuals."""
+        return self._group.all_reduce([[tensor] for tensor in tensors], state)
+
+    def all_gather_stacked(self, array: np.ndarray) -> np.ndarray:
+        """The arrays of the group's ranks, stacked."""
+        return self._group.all_gather_stacked(array)
+
+    def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
+        """Gives all groups that hold a variable the same update of it: each has rounded or compressed its own."""
+        return updates
+
+    def publish_metrics(self, written: Sequence[tf.Variable], *, ends_round: bool = False) -> None:
+        """Sums metrics over the ranks of one copy of the model: their own values, or after a round their groups' totals."""
