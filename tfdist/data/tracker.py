@@ -15,14 +15,15 @@ class InputTracker:
 
     Attributes:
         dataset: The user's dataset that was iterated last; None if none was.
-        trains_on_global_batches: Whether every rank needs all samples in `fit`, as the stages of a pipeline do.
+        first_stages: The first rank of each pipeline over ranks; empty without any.
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self.dataset: tf.data.Dataset | None = None
-        self.trains_on_global_batches = self.is_sharded = False
+        self.first_stages: list[int] = []
+        self.is_sharded = False
 
     @property
     def batch_size(self) -> int | None:
@@ -32,7 +33,7 @@ class InputTracker:
     def reads_global_batches(self, call: Call | None) -> bool:
         """Whether a Keras method's steps get global batches; elastic ranks hold them, to take over the samples of a lost one."""
         is_elastic = self._group.global_world.is_elastic and call is not None and not self.is_sharded
-        return is_elastic or (self.trains_on_global_batches and is_trained_on(call))
+        return is_elastic or (bool(self.first_stages) and is_trained_on(call))
 
     def describe(self) -> str:
         """What is known of the dataset, as JSON."""

@@ -8,19 +8,25 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.integration.fit.loop import steps_of_execution
+from tfdist.pipeline.own_batches import join_batches
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch
 
 
 class BatchReader:
-    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with the last."""
+    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with the last.
+
+    Attributes:
+        has_own_data: Whether the last batches were those of one pipeline over ranks, and not global ones.
+    """
 
     def __init__(self, owners: StageRanks | None) -> None:
-        self._owners = owners
+        self._owners, self.has_own_data = owners, False
         self.ahead: tuple[object, list[object]] = None, []  # an iterator, with the batch that was taken from it
 
     def read(self, iterator: Iterator[object], strategy: tf.distribute.Strategy) -> tuple[list[Batch], bool]:
         """The batches of one execution, and whether the epoch ends with them."""
+        self.has_own_data = self._owners is not None and getattr(iterator, "_elements", None) == "replica batches"
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
@@ -33,7 +39,9 @@ class BatchReader:
 
     def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
         local, owners = strategy.experimental_local_results, self._owners
-        if owners is not None and owners.place == 0 and strategy.check_input != "off":
+        if owners is not None and self.has_own_data:
+            batch = join_batches(batch, owners, strategy.extended.group)
+        if owners is not None and owners.place == 0 and not self.has_own_data and strategy.check_input != "off":
             # Only the batches of the first stages are trained on, each pipeline taking a shard.
             strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
         elif owners is not None:  # a round would compare that of the last validation batch

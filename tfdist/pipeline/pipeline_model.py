@@ -248,7 +248,10 @@ class PipelineModel(keras.Model):
         return self.train_function
 
     def _train_on_next(self, iterator: Iterator[object]) -> dict[str, tf.Tensor]:
+        had_own_data = self._hidden.reader.has_own_data
         batches, is_last = self._hidden.reader.read(iterator, self.distribute_strategy)
+        if had_own_data != self._hidden.reader.has_own_data:  # the traced step shards its batches, or does not
+            self._hidden.runner = None
         runner, owners = self._get_runner(batches[0]), self._hidden.owners
         if iterator is not self._hidden.iterator:
             runner.begin()

@@ -63,7 +63,7 @@ class StageRanks(PartitionedUpdater):
         if transport is None:
             raise UnsupportedError("Stages send each other messages: use communicator='mpi' or 'tcp'.", communicator=backend.name)
         super().__init__(runner, self.pipelines)
-        runner.inputs.trains_on_global_batches = True
+        runner.inputs.first_stages = [ranks[0] for ranks in self.pipelines]
         self.pipeline = next(number for number, each in enumerate(self.pipelines) if runner.group.rank in each)
         replicas = list(zip(*self.pipelines, strict=True))
         self.peers, self.along = runner.group.split(replicas), runner.group.split(self.pipelines)

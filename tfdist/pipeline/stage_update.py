@@ -61,7 +61,8 @@ def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owne
         for inner in leaves(optimizer):
             if getattr(inner, "global_clipnorm", None):
                 stack.enter_context(_having(inner, _clipping(inner, exchange)))
-        gradients, is_isolated = [gradient for gradient, _ in pairs], runner.group.is_isolated
+        # Zero if this pipeline's data has ended.
+        gradients, is_isolated = [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs], runner.group.is_isolated
         if is_local:
             gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
             with runner.context.having_share(tf.constant(1 / exchange.size)):  # of the noise that a callback may add

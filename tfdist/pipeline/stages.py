@@ -60,6 +60,7 @@ class Stages:
         updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
         self.factors = None if factors is None else StageFactors(factors, self._runner, self.variables, seen, updates)
         self._like: object = None
+        self._has_own_data: bool = model._hidden.reader.has_own_data
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
         with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback)
@@ -185,6 +186,10 @@ class Stages:
     def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False, name: str = "microbatches") -> None:
         """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
+        if self._has_own_data:  # whose last batches may have any size
+            if 0 < samples < microbatches:
+                self._refuse_statistics("micro-batch", samples)
+            return
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
         are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
@@ -199,18 +204,22 @@ class Stages:
 
     def check_statistics(self, batch: Batch) -> None:
         """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use `unless_empty`."""
-        for layer in () if tf.nest.flatten(batch[0])[0].shape[0] else self._model._flatten_layers():
+        if not tf.nest.flatten(batch[0])[0].shape[0]:
+            self._refuse_statistics("rank of an asynchronous pipeline", 0)
+
+    def _refuse_statistics(self, unit: str, samples: int) -> None:
+        for layer in self._model._flatten_layers():
             if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable and not layer.synchronized:
                 raise InvalidArgumentError(
-                    "Batch normalization in an asynchronous pipeline needs a sample for each rank: drop the last batch with "
-                    "`drop_remainder=True`.",
+                    f"Batch normalization needs a sample for each {unit}: drop the last batch with `drop_remainder=True`, or use "
+                    "`repeat()` and `steps_per_epoch`.",
                     layer=layer.name,
-                    local_batch_size=0,
+                    local_batch_size=samples,
                 )
 
     def shard(self, batches: Sequence[Batch]) -> list[tuple[Batch, tf.Tensor]]:
         """This pipeline's shard of each minibatch, with its share of the samples."""
-        if self._owners is not None and len(self._owners.pipelines) > 1:
+        if self._owners is not None and len(self._owners.pipelines) > 1 and not self._has_own_data:
             place = self._owners.pipeline, len(self._owners.pipelines)
             shards = [shard_of(batch, *place) for batch in batches]
             if not self._runner.group.is_isolated:
@@ -220,16 +229,20 @@ class Stages:
             step.samples = samples = count_samples(batches[0])
             self._runner.sync.record_samples(samples)
             return [(batches[0], tf.cast(samples > 0, tf.float32))]
-        if self._owners is not None or self._replicas == 1:
+        if (self._replicas if self._owners is None else len(self._owners.pipelines)) == 1:
             return [(batch, tf.ones([])) for batch in batches]
         mine = tf.cast(tf.stack([count_samples(batch) for batch in batches]), tf.float32)
-        return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, self._all_reduce([mine])[0])), strict=True))
+        if self._owners is None:
+            (totals,) = self._all_reduce([mine])
+        else:  # a subgroup's all-reduce would overwrite the counts
+            totals = tf.reduce_sum(tf.reshape(self._owners.peers.all_gather(mine, "tfdist.stage.samples"), [-1, len(batches)]), 0)
+        return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, totals)), strict=True))
 
     @contextmanager
     def unless_empty(self, share: tf.Tensor) -> Iterator[None]:
         """In here a shard without samples, whose batch statistics are NaN, has zero gradients and changes no statistics."""
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
-        if self._owners is not None or not variables:
+        if (self._owners is not None and not self._has_own_data) or not variables:
             yield
             return
         before = [variable.read_value() for variable in variables]
@@ -244,12 +257,13 @@ class Stages:
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
         if pipelines == 1 or not variables or self._runner.group.is_isolated:
             return
-        all_reduce = self._all_reduce if self._owners is None else self._owners.all_reduce_over_pipelines
-        totals = all_reduce([variable.read_value() / pipelines for variable in variables])
+        totals = self._all_reduce([variable.read_value() / pipelines for variable in variables])
         for variable, total in zip(variables, totals, strict=True):
             variable.assign(total, read_value=False)
 
     def _all_reduce(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
+        if self._owners is not None:
+            return self._owners.all_reduce_over_pipelines(values)
         return list(tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, values))
 
 

@@ -49,10 +49,10 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strateg
     world, policy = group.world, dataset.options().experimental_distribute.auto_shard_policy
     is_whole = inputs.reads_global_batches(call)
     if is_whole and is_per_rank(dataset):
-        reader = Feature.ELASTIC if world.is_elastic else Feature.PIPELINE_OVER_RANKS
-        check_compatible({reader: True, Feature.PER_RANK_DATA: policy.name})
+        check_compatible({Feature.ELASTIC: world.is_elastic, Feature.PER_RANK_DATA: policy.name})
     if world.size > 1 and is_per_rank(dataset):
-        return RankDataset(PerRankInput.by_policy(dataset, group, shards_files=policy == _POLICY.FILE), strategy)
+        readers = inputs.first_stages if is_whole else ()
+        return RankDataset(PerRankInput.by_policy(dataset, group, shards_files=policy == _POLICY.FILE, readers=readers), strategy)
     dataset = rewrite_for_ranks(dataset, world.rank) if world.has_peers else dataset
     reads_ahead, shards_maps = world.size == 1 or not forbids_reading_ahead(call), policy != _POLICY.DATA
     source = GlobalInput(dataset, world, reads_ahead, shards_maps, strategy.check_input, is_whole)

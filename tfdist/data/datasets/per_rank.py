@@ -6,6 +6,7 @@ import functools
 import json
 import logging
 import zlib
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -41,10 +42,12 @@ class PerRankInput(BatchSource):
         self._dataset, self._group, self._num_local = dataset, group, group.world.num_local
 
     @classmethod
-    def by_policy(cls, dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool) -> PerRankInput:
+    def by_policy(
+        cls, dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool, readers: Sequence[int] = ()
+    ) -> PerRankInput:
         """The source for the policy FILE or OFF: each of the rank's batches is split among its replicas."""
         check_per_rank_data(dataset, group, shards_files=shards_files)
-        own, count = _shard_files(dataset, group.world) if shards_files else dataset, group.world.num_local
+        own, count = _shard_files(dataset, group.world, readers) if shards_files else dataset, group.world.num_local
 
         def split(batch: object) -> tf.data.Dataset:
             shards = [tf.data.Dataset.from_tensors(take_shard(batch, local, count)) for local in range(count)]
@@ -135,18 +138,18 @@ def check_per_rank_data(
         )
 
 
-def _shard_files(dataset: tf.data.Dataset, world: World) -> tf.data.Dataset:
-    """Reads this rank's share of the files, in batches of its share of the global batch size."""
-    chain = sources(dataset)
+def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
+    """Reads this rank's share of the files, in batches of its share of the global batch size; given `readers`, only they read."""
+    chain, count = sources(dataset), len(readers) or world.size
     reads = any(hasattr(each, "_filenames") or any(op.type in _READERS for op in operations(each)) for each in chain)
     # The source of the pipeline is the list of file names.
     files = int(chain[-1].cardinality()) if reads and chain[-1].element_spec == tf.TensorSpec([], tf.string) else None
-    if files is None or files < world.size:
+    if files is None or files < count:
         raise UnsupportedError(
             "The policy FILE needs at least one file per rank, read by TFRecordDataset, TextLineDataset or "
             "FixedLengthRecordDataset. With AUTO, each rank decodes only its own samples.",
             files=files,
-            ranks=world.size,
+            ranks=count,
         )
     batches = next((each for each in chain if hasattr(each, "_batch_size")), None)
     if bool(getattr(batches, "_drop_remainder", False)):
@@ -155,6 +158,10 @@ def _shard_files(dataset: tf.data.Dataset, world: World) -> tf.data.Dataset:
             "have different numbers of samples.",
             drop_remainder=True,
         )
-    own = distribute._AutoShardDataset(dataset, world.size, world.rank)
+    if readers and world.rank not in readers:
+        return dataset.take(0)
+    index = readers.index(world.rank) if readers else world.rank
+    shards = ([index], count) if readers else (world.parts, world.num_replicas)
+    own = distribute._AutoShardDataset(dataset, count, index)
     size = static_batch_size(dataset)
-    return own if size is None else own.rebatch(max(local_batch_size(size, world.parts, world.num_replicas), 1))
+    return own if size is None else own.rebatch(max(local_batch_size(size, *shards), 1))
