@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
 from tfdist.compatibility import Feature
+from tfdist.data.batches import count_samples
 from tfdist.pipeline.counters import Counters
 from tfdist.pipeline.in_flight import InFlight
 from tfdist.pipeline.layers.keras_versions import step_number
@@ -41,7 +42,7 @@ class AsyncRunner:
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
         self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
         self._compiled: dict[Rounds, Callable[..., State]] = {}
-        self._in_flight = InFlight(no_minibatches(len(stages)))
+        self._in_flight = InFlight(no_minibatches(len(stages)) | {"samples": [[]]})
         self.begin()
 
     def begin(self) -> None:
@@ -111,6 +112,11 @@ class AsyncRunner:
             with stages.device(k):
                 return predict_weights(stages.read(k), updates_of(self._update, k, applied), steps)
 
+        # A sync policy weights a gradient by the samples of its batch, which may have entered in an earlier step.
+        runner, (earlier,) = runner_of(tf.distribute.get_strategy()), state["samples"]
+        local_step = runner.context.step if runner.group.is_isolated else None
+        samples = [*earlier, *(count_samples(batch) for batch, _ in shards)] if local_step else []
+        state["samples"] = [samples[max(len(samples) - math.ceil(last / self._count), 0) :]]
         for number, active in enumerate(passes):
             if shards:
                 batch, share = shards[number // self._count]
@@ -124,12 +130,14 @@ class AsyncRunner:
                     continue
                 running.backward(k, weights)
                 if each.ends_batch:
+                    if local_step:
+                        local_step.samples = samples[len(earlier) + each.batch]
                     with stages.device(k):
                         running.update([k], functools.partial(self._counters.set, start, first + each.batch))
             if last not in own and any(each.stage == last and each.direction == FORWARD for each in active):
                 with running.after_last(own.start):  # once for each loss, which may all-reduce its divisor
                     stages.update_metrics_empty()
-        if self._accumulates:  # callbacks ask whether an update is complete, and all ranks need one answer
+        if self._accumulates or runner.sync.has_local_steps:  # callbacks and `start_step` need one answer on all ranks
             self._counters.set(start, first + len(batches))
         stages.average_statistics()
         return state

@@ -6,18 +6,25 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras
+from tfdist.step.runner import runner_of
 
 
 def drain(model: keras.Model) -> None:
     """Finishes the batches in flight, so that all stages have trained on the same ones; all ranks must call it."""
     if _has_run(model) and model._hidden.iterator is not None:
-        model._hidden.runner.finish()
+        sync = runner_of(model.distribute_strategy).sync
+        sync.is_draining = sync.steps > 0  # the batches of local steps stay local
+        try:
+            model._hidden.runner.finish()
+        finally:
+            sync.is_draining = False
 
 
 def discard(model: keras.Model) -> None:
     """Forgets the batches that an interrupted `fit` has left in flight, which `drain` would train on."""
     if _has_run(model):
         model._hidden.iterator = None
+        model._hidden.runner.begin()
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import cuts_nested_models, stage_starts
-from tfdist.pipeline.draining import drain
+from tfdist.pipeline.draining import discard, drain
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
@@ -264,6 +264,8 @@ class PipelineModel(keras.Model):
         if is_last:
             self.tfdist_end_epoch()
         return self.get_metrics_result()
+
+    tfdist_drain, tfdist_discard = drain, discard  # for the sync policy
 
     def tfdist_end_epoch(self) -> None:
         """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an epoch ends."""

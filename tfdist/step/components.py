@@ -88,10 +88,11 @@ class SyncPolicy(Component):
     Attributes:
         has_local_steps: Whether ranks ever take steps without waiting for each other.
         has_client_data: Whether each rank trains on data of its own, of which others may have more or less.
+        is_draining: Whether a pipeline is finishing the batches of earlier steps.
         staleness: By how many steps gradients are delayed in local steps.
     """
 
-    has_local_steps = has_local_state = has_client_data = False
+    has_local_steps = has_local_state = has_client_data = is_draining = False
     staleness = 0
 
     @property

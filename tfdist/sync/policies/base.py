@@ -84,7 +84,7 @@ class LocalStepPolicy(SyncPolicy):
         return {name: float(getattr(self, name)) for name in ("exchanges", "staleness", "exchange_s", "handed_bytes")}
 
     def is_local_step(self, call: Call | None) -> bool:
-        return self._is_stepping and call is not None and call.method == "fit"
+        return self.is_draining or (self._is_stepping and call is not None and call.method == "fit")
 
     def record_samples(self, samples: int | tf.Tensor) -> None:
         self._counts.assign_add(tf.stack([tf.constant(1, tf.int64), tf.cast(samples, tf.int64)]))
@@ -149,7 +149,12 @@ class LocalStepPolicy(SyncPolicy):
     def synchronize(self) -> None:
         """Gives all ranks the same model, and metrics over all samples, if any local step is pending."""
         if self.steps:
+            self._drain()
             self._end_round()
+
+    def _drain(self) -> None:
+        """Lets all stages of an asynchronous pipeline apply the batches so far."""
+        getattr(self._model, "tfdist_drain", lambda: None)()
 
     def _end_round(self) -> None:
         start_s = time.perf_counter()
@@ -267,6 +272,7 @@ def _forget_shared_trace(model: keras.Model) -> None:
     """Keras 2 and pipelines have one trace for the local steps of `fit` and the synchronous ones of `train_on_batch`."""
     if not KERAS_3 or pipeline_features(model):
         model.train_function = None
+        getattr(model, "tfdist_discard", lambda: None)()  # batches that an error has left in flight would keep the trace
 
 
 def statistics_of(model: keras.Model) -> list[tf.Variable]:

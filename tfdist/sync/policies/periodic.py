@@ -83,7 +83,10 @@ class PeriodicAveraging(WeightAveraging):
         super().begin_steps(model)
         optimizers = optimizers_of(model) if self._sync.start_step else ()
         iterations = max((int(tf.convert_to_tensor(optimizer.iterations)) for optimizer in optimizers), default=0)
-        self._is_local = bool(model.built and model.trainable_weights) and iterations >= self._sync.start_step
+        is_local = bool(model.built and model.trainable_weights) and iterations >= self._sync.start_step
+        if is_local != self._is_local:
+            self._drain()
+        self._is_local = is_local
         if self._runner.recovery.is_elastic and self._is_local == self._was_synchronous:
             self._was_synchronous = not self._is_local
             if self._is_local:  # a rank that is behind after a failure can catch up only while the state is replicated

@@ -13,10 +13,12 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedStepError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
+from tfdist.step.features import pipeline_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.bounded_staleness import BoundedStaleness
 from tfdist.sync.policies.base import LocalStepPolicy
@@ -50,6 +52,9 @@ class StaleGradients(LocalStepPolicy):
         packed = pack_weighted(gradients, samples)
         weights = pack([first_copy(variable) for variable in variables]) if self._sync.compensation == "delay" else tf.zeros([0])
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
+        if pipeline_features(self._model).get(Feature.ASYNC_PIPELINE):  # each stage has a queue, which no other cut may resume
+            indices = {id(unwrap(weight)): index for index, weight in enumerate(self._model.trainable_weights)}
+            number = zlib.crc32(str([indices[id(unwrap(variable))] for variable in variables]).encode())
 
         def exchange(*arrays: np.ndarray) -> np.ndarray:
             return self._exchange_later(number, *map(np.array, arrays))

@@ -101,6 +101,7 @@ class StreamingRounds(PeriodicAveraging):
 
     def _send(self, index: int) -> None:
         """Applies the fragment in flight, and sends the next one unless no step has changed it."""
+        self._drain()
         self._receive()
         (steps, samples), now = self._sent_at[index], (self.steps, self.samples)
         if steps == now[0]:
