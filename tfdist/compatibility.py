@@ -40,6 +40,7 @@ class Feature(enum.Enum):
     PIPELINE = "a pipeline"
     PIPELINE_OVER_RANKS = "a pipeline over ranks"
     POWER_SGD = "`PowerSGD`"
+    RANK_CLIENTS = "`FederatedAveraging` without `clients`"
     RANK_SYNC = '`sync` without `scope="hosts"`'
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
@@ -84,8 +85,6 @@ CONFLICTS = (
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
     _conflict("ELASTIC STATEFUL_SYNC", "the state or data that a lost rank held cannot be recovered"),
     _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
-    _conflict("SYNC PIPELINE_OVER_RANKS", "the stages of a pipeline communicate in every step"),
-    _conflict("SYNC ASYNC_PIPELINE", "the stages have no common step at which to synchronize"),
     _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
     _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
     _conflict(
@@ -96,7 +95,7 @@ CONFLICTS = (
     _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
-    _conflict("PIPELINE_OVER_RANKS PER_RANK_DATA", "all stages must read the same samples"),
+    _conflict("RANK_CLIENTS PIPELINE_OVER_RANKS", "each rank is a client, whose samples must not leave it"),
     _conflict("PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING", "stages have no common step at which to skip an update"),
     _conflict("ASYNC_PIPELINE GLOBAL_CLIPPING", "a stage updates before earlier ones have their gradients; use `clipnorm`"),
     _conflict("WEIGHT_PREDICTION DGC", 'sparse updates do not repeat, and each rank has its own momentum; use `"stash"`'),

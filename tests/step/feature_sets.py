@@ -78,7 +78,9 @@ class FeatureSet(NamedTuple):
             plain = plain._replace(checkpoints=self.checkpoints and "saved")
         if self.is_asynchronous:
             schedule = self.pipeline.split()[0]
-            return plain._replace(pipeline=schedule, async_microbatches=self.async_microbatches, rollback=self.rollback)
+            plain = plain._replace(pipeline=schedule, async_microbatches=self.async_microbatches, rollback=self.rollback)
+        if self.sync and "ranks" in self.pipeline:  # each of two hosts has one pipeline, which counts as one rank
+            return plain._replace(ranks=2, launcher="mpi", sync=self.sync)
         return plain._replace(ranks=self.ranks, launcher="mpi", sync=self.sync) if self.sync else plain
 
     @property
@@ -106,6 +108,7 @@ class FeatureSet(NamedTuple):
             "PIPELINE": self.pipeline,
             "PIPELINE_OVER_RANKS": "ranks" in self.pipeline,
             "POWER_SGD": self.compression == "powersgd",
+            "RANK_CLIENTS": self.sync == "proximal",
             "RANK_SYNC": self.sync not in ("", "hosts"),
             "SEVERAL_DEVICES": self.devices > 1,
             "SHARDING": "optimizer" in self.sharding,
@@ -153,7 +156,9 @@ def draw(rng):
     names = rng.choice(list(CHOICES), rng.integers(2, 6), replace=False, p=odds / odds.sum())
     drawn = FeatureSet(**{name: CHOICES[name][rng.integers(len(CHOICES[name]))] for name in names})
     launcher = ["mpi", "mpi", "tensorflow", "horovod"][rng.integers(3 if drawn.algorithm == "binary_blocks" else 4)]
-    replicates_stages = "ranks" in drawn.pipeline and (drawn.sharding or drawn.compression or drawn.optimizer == "DGC")
+    replicates_stages = "ranks" in drawn.pipeline and (
+        drawn.sync or drawn.sharding or drawn.compression or drawn.optimizer == "DGC"
+    )
     ranks = 4 if replicates_stages or "hosts" in drawn.sharding or drawn.sync == "hosts" else 3 if drawn.loses_a_rank else 2
     if drawn.optimizer in ("DGC", "KFAC"):  # DGC clips each rank's gradient, and neither has these arguments of Keras
         drawn = drawn._replace(clips=False, ema=False, accumulation=drawn.accumulation and "wrapper")
