@@ -38,3 +38,18 @@ class Layout(NamedTuple):
 
     def rows_of(self, place: int) -> range:
         return range(min(place * self.padded_rows, self.rows), min((place + 1) * self.padded_rows, self.rows))
+
+    def span_of(self, rows: range) -> range:
+        """The elements of some rows in the flattened tensor."""
+        return range(rows.start * self.width, rows.stop * self.width)
+
+
+def backup_ranks(hosts: Sequence[str]) -> list[int]:
+    """The rank that keeps a copy of each rank's shards: one of another host, unless its own has more than half of all ranks.
+
+    Example:
+        >>> backup_ranks("aabb"), backup_ranks("aaa")
+        ([2, 3, 0, 1], [1, 2, 0])
+    """
+    order, shift = sorted(range(len(hosts)), key=hosts.__getitem__), max(map(hosts.count, hosts)) % len(hosts) or 1
+    return [order[(order.index(rank) + shift) % len(order)] for rank in range(len(order))]

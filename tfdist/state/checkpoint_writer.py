@@ -15,6 +15,7 @@ from typing import BinaryIO, TYPE_CHECKING, TypeVar
 
 import numpy as np
 
+from tfdist.errors import StateLostError
 from tfdist.state import checkpoint_file
 from tfdist.state.checkpoint_file import About, Block, blocks, committed, file_name, leftovers, Shard, write_archive
 from tfdist.state.storage import AbortedError, Storage, StorageError
@@ -89,6 +90,8 @@ class CheckpointWriter:
             for column, name in enumerate(sorted(state)):
                 shard, held = state.pop(name), reversed(list(enumerate(table[:, column].tolist())))
                 lowest = {(start, stop): rank for rank, (start, stop) in held if start < stop}
+                if sum(stop - start for start, stop in lowest) < math.prod(shard.shape):
+                    raise StateLostError("A lost rank has taken a shard along: restart from the last checkpoint.", array=name)
                 if group.rank in (0, *lowest.values()):
                     # Holding the tensor instead would make the next step copy it, and in a GPU's memory.
                     snapshot[name] = shard._replace(values=(values := copy(shard.flat())))

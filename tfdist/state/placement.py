@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.variables import all_copies, copies, fill, first_copy
+from tfdist._compat.variables import all_copies, copies, fill, first_copy, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError
 from tfdist.state.chunks import chunk_indices, Index, read_chunk, view_of, write_chunk
@@ -24,6 +24,10 @@ class Placement:
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
         """The variables of this rank that hold its values, for snapshots."""
         return all_copies(variable)
+
+    def snapshot(self) -> Callable[[], None] | None:
+        """A function that restores what this rank holds now, if restoring its `buffers` would not do."""
+        return None
 
     def local_range(self, variable: tf.Variable) -> range:
         """Which elements of the flattened variable this rank holds. Ranks' ranges cover it, and are equal or disjoint."""
@@ -50,6 +54,7 @@ class Owned(Placement):
     """Held by one rank, or by one of each host, of which `owner` is the first; empty on the others."""
 
     fetch: Callable[[], tf.Variable] | None = None  # gets the whole values, while other ranks are ready to send them
+    is_by_host = True  # with the key of `PER_RANK`: whether values differ by host, or by pipeline
 
     def __init__(self, owner: int, *, is_mine: bool) -> None:
         self._holders: Sequence[int] = [owner]
@@ -122,6 +127,11 @@ def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
 def placement_of(variable: tf.Variable) -> Placement:
     """A variable's placement; `REPLICATED` unless `set_placement` has changed it."""
     return getattr(variable, "tfdist_placement", REPLICATED)
+
+
+def is_sharded(variable: tf.Variable) -> bool:
+    """Whether `shard_weights` keeps the values of a Keras or TensorFlow variable."""
+    return placement_of(unwrap(variable)).is_sharded
 
 
 def set_placement(variables: list[tf.Variable], placement: Placement) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
 
 import numpy as np
@@ -25,8 +25,8 @@ from tfdist.state.training_state import load_variables, save_variables, VARIABLE
 
 StateDict: TypeAlias = dict[str, np.ndarray]
 """Arrays by the keys that a checkpoint stores them under."""
-Snapshot: TypeAlias = list[tuple[tf.Variable, tf.Tensor]]
-"""Each device's copy of some variables, with its value."""
+Snapshot: TypeAlias = list[tuple[tf.Variable, tf.Tensor] | Callable[[], None]]
+"""Each device's copy of some variables, with its value; or what `Placement.snapshot` returns."""
 
 
 class Stateful(Protocol):
@@ -103,19 +103,27 @@ class StateStore:
 
     def snapshot(self, variables: Iterable[tf.Variable] | None = None) -> Snapshot:
         """The values of some variables, or of all; TensorFlow copies a buffer only if it is written to while it is held."""
-        variables = self._variables.values() if variables is None else variables
-        held = [copy for variable in variables for copy in placement_of(variable).buffers(variable)]
-        return [(copy, read_copy(copy)) for copy in held if _is_initialized(copy)]
+        found: Snapshot = []
+        for variable in self._variables.values() if variables is None else variables:
+            if restore := (placement := placement_of(variable)).snapshot():
+                found.append(restore)
+            else:
+                found += [(copy, read_copy(copy)) for copy in placement.buffers(variable) if _is_initialized(copy)]
+        return found
 
     def snapshot_shards(self) -> Snapshot:
         """The values of the variables that only some ranks hold."""
-        return self.snapshot([variable for variable in self._variables.values() if isinstance(placement_of(variable), Owned)])
+        placed = [(variable, placement_of(variable)) for variable in self._variables.values()]
+        return self.snapshot([variable for variable, placement in placed if isinstance(placement, Owned) or placement.is_sharded])
 
     def restore(self, snapshot: Snapshot) -> None:
         """Writes those values back; a shard may have had another shape."""
         self.num_restores += 1
-        for copy, value in snapshot:
-            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
+        for each in snapshot:
+            if isinstance(each, tuple):
+                tf.raw_ops.AssignVariableOp(resource=each[0].handle, value=each[1])
+            else:
+                each()
 
     def values_of(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
         """What `send` needs of some variables, as they are now."""

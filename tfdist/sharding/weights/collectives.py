@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import is_worth_compressing, run_steps
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import with_lengths
@@ -17,16 +18,20 @@ class ShardCollectives:
 
     Args:
         context: Each message becomes part of what the step's barrier compares.
-        groups: Disjoint groups of ranks, each of which holds all shards.
+        groups: Disjoint groups of ranks, each of which holds all shards; an empty one for the replicas of a pipeline stage.
+        inside: The only group, if it is connected already; its sums are not compressed.
+
+    Attributes:
+        is_global: Whether all ranks send the same messages, which `look_up` needs.
     """
 
-    def __init__(self, context: StepContext, groups: Sequence[Sequence[int]]) -> None:
+    def __init__(self, context: StepContext, groups: Sequence[Sequence[int]], inside: Subgroup | None = None) -> None:
         self._context, self._group, self._holders = context, context.group, list(groups[0])
         across = list(zip(*groups, strict=True))
-        self._inside = self._group.split_on_devices(groups) or self._group.split(groups)
+        self._inside = inside or self._group.split_on_devices(groups) or self._group.split(groups)
         self._across = (self._group.split_on_devices(across) or self._group.split(across)) if len(groups) > 1 else None
-        self.size, self.place = self._inside.size, self._inside.rank
-        self._compressed = self._group.reducers.reduce_scatter(groups)
+        self.size, self.place, self.is_global = self._inside.size, self._inside.rank, bool(self._holders)
+        self._compressed = None if inside else self._group.reducers.reduce_scatter(groups)
         self.states: list[ReducerState | None] = []  # of the gradients of the step that is traced; None for an exact sum
 
     def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
@@ -96,6 +101,7 @@ class ShardCollectives:
                 lengths = tf.stack([tf.size(each, tf.int64) for each in by_rank])
                 local = by_rank[self._group.rank] - layout.rows_of(self.place).start
             rows = read_rows(local)
+            rows.set_shape([None, layout.width])
             gathered = self._group.all_gather(with_lengths(rows if rows.dtype.size >= 4 else tf.cast(rows, tf.float32), lengths))
             found = tf.cast(tf.gather(gathered, positions), rows.dtype)
         with outside_xla():
@@ -108,7 +114,7 @@ class ShardCollectives:
         return result
 
     def _in_order(self, send: Callable[[str], tf.Tensor], tensor: tf.Tensor) -> tf.Tensor:
-        if self._context.step is not None:
+        if self._context.step is not None and self.is_global:
             self._context.step.record_reduction([tensor])
         result = self._group.in_order(send)
         result.graph.tfdist_last_message = [result]

@@ -26,6 +26,7 @@ REDUCTIONS: dict[str, Callable[[tf.Tensor], tf.Tensor]] = {
     **{"All": tf.reduce_all, "Any": tf.reduce_any, "Max": tf.reduce_max, "Min": tf.reduce_min},
 }
 """How the results of the shards are combined."""
+STASH, UNSTASH = "tfdist_stash", "tfdist_unstash"
 _GRADIENT = "tfdist_reduce_scatter"
 _CHEAP = ELEMENTWISE | IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
 
@@ -43,6 +44,23 @@ def number_of_gradient(op: tf.Operation) -> int:
 def is_marked_gradient(op: tf.Operation) -> bool:
     """Whether `mark_gradient` has created it."""
     return op.type == "Identity" and op.name.rpartition("/")[2].startswith(_GRADIENT)
+
+
+def mark(tensor: tf.Tensor, name: str, shape: Sequence[int]) -> tf.Tensor:
+    """Stands for this rank's shard of a tensor (`STASH`), or for the tensor that it is a shard of (`UNSTASH`)."""
+    marked = tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=None, name=f"{name}.")
+    marked.set_shape(shape)
+    return marked
+
+
+def mark_of(op: tf.Operation) -> str:
+    """The name that `mark` was given, if that has created it."""
+    return op.name.rpartition("/")[2].partition(".")[0] if op.type == "PlaceholderWithDefault" else ""
+
+
+def is_pass(op: tf.Operation) -> bool:
+    """Whether it calls the forward or backward pass of a pipeline stage."""
+    return may_inline(op) and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
 
 
 def sources_of(op: tf.Operation) -> list[tf.Operation]:

@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tfdist._compat.variables import fill, first_copy, read_copy
 from tfdist.comm.graph_state import graph_state
+from tfdist.plans.shards import Layout
 from tfdist.sharding.weights import operations
 from tfdist.sharding.weights.operations import body_of, copy_operation, sources_of, writes
 from tfdist.sharding.weights.schedule import Lazy, Schedule
@@ -59,12 +60,12 @@ class Partitioner:
         self._barrier: list[tf.Operation] = []
         self._at_end = contextlib.ExitStack()
 
-    def run(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[tf.Tensor]:
+    def run(self, graph: tf.Graph, inputs: Sequence[Value], *, compiles_only_passes: bool = False) -> list[tf.Tensor]:
         """Returns the function's outputs."""
         with self._at_end:
-            return list(map(self._schedule.whole, self._inline(graph, inputs)[0]))
+            return list(map(self._schedule.whole, self._inline(graph, inputs, compiles_only_passes)[0]))
 
-    def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> Results:
+    def _inline(self, graph: tf.Graph, inputs: Sequence[Value], compiles_only_passes: bool = False) -> Results:
         values = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}
         effects: dict[tf.Operation, list[tf.Operation]] = {}
         remaining = operations.in_program_order(graph)
@@ -76,7 +77,10 @@ class Partitioner:
                 if any(isinstance(each, Partial) for each in given) or (waiting and any(s in waiting for s in sources_of(op))):
                     waiting[op] = None
                     continue
-                results, effects[op] = self._copy(op, given, [new for old in op.control_inputs for new in effects.get(old, ())])
+                after = [new for old in op.control_inputs for new in effects.get(old, ())]
+                is_outside = compiles_only_passes and op.type != "Const" and not operations.is_pass(op)
+                with outside_xla() if is_outside else contextlib.nullcontext():
+                    results, effects[op] = self._copy(op, given, after)
                 values.update((tensor.name, result) for tensor, result in zip(op.outputs, results, strict=False))
             if partial := {name: value for name, value in values.items() if isinstance(value, Partial)}:
                 gathered = self._schedule.collectives.all_gather_numbers([each.local for each in partial.values()])
@@ -89,6 +93,13 @@ class Partitioner:
         if operations.is_marked_gradient(op):
             gradient, number = self._schedule.whole(inputs[0]), operations.number_of_gradient(op)
             return [self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)], after
+        if operations.mark_of(op) == operations.STASH:
+            return [self._schedule.shard(inputs[0], Layout.of(op.inputs[0].shape, self._schedule.collectives.size))], after
+        if operations.mark_of(op) == operations.UNSTASH:
+            shape = tuple(op.outputs[0].shape)
+            layout, shard = Layout.of(shape, self._schedule.collectives.size), self._schedule.whole(inputs[0])
+            shard.set_shape([len(layout.rows_of(self._schedule.collectives.place)), layout.width])
+            return [Lazy(shape, layout, lambda: shard)], after
         if operations.may_inline(op) and (any(are_special) or not op.node_def.attr["_XlaMustCompile"].b):
             with tf.device(op.device), tf.control_dependencies(after):
                 return self._inline(body_of(op, "f"), inputs)
@@ -122,7 +133,7 @@ class Partitioner:
         written = [each for index, each in enumerate(inputs) if isinstance(each, Sharded) and writes(op, index)]
         if op.type == "ReadVariableOp":
             return [self._read(first)], []
-        if op.type == "ResourceGather" and is_lookup(op, first.shape, first.layout):
+        if op.type == "ResourceGather" and self._schedule.collectives.is_global and is_lookup(op, first.shape, first.layout):
             indices = self._schedule.whole(inputs[1])
             with tf.device(first.device):
                 return [self._schedule.collectives.look_up(first.shard.sparse_read, first.layout, indices)], []
@@ -153,6 +164,7 @@ class Partitioner:
             with tf.device(variable.device), tf.control_dependencies(self._barrier):
                 with outside_xla() if is_gathered else contextlib.nullcontext():
                     shard = read_copy(variable.shard)
+            shard.set_shape(variable.shard_shape)
             self._reads[variable] = Lazy(variable.shape, variable.layout, lambda: shard, is_update=variable.is_slot)
         return self._reads[variable]
 

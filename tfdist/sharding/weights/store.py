@@ -41,17 +41,22 @@ class ShardStore:
         self._reading = threading.Lock()
         coordinator.serve = self._serve
 
+    def create(self, variable: tf.Variable) -> Sharded:
+        """Takes over the values of a variable."""
+        return Sharded(variable, self)
+
     def register(self, variables: Sequence[Sharded]) -> None:
         """Numbers those that are new; all ranks must pass the same variables."""
         new = [each for each in variables if each.number is None]
-        if not new:
-            return
-        are_alive = np.array([True, *(each.variable() is not None for each in self._registered.values())], np.uint8)
-        purpose = f"shard {len(new)} variables: {', '.join(f'{each.shape} {each.dtype.name}' for each in new)}"
-        first, are_needed = max(self._registered, default=-1) + 1, self._group.all_gather_stacked(are_alive, purpose).max(0)[1:]
-        self._registered = {number: each for (number, each), kept in zip(self._registered.items(), are_needed, strict=True) if kept}
-        for number, each in enumerate(new, first):
+        if new:
+            self._free_unused(f"shard {len(new)} variables: {', '.join(f'{each.shape} {each.dtype.name}' for each in new)}")
+        for number, each in enumerate(new, max(self._registered, default=-1) + 1) if new else ():
             each.number, self._registered[number] = number, each
+
+    def _free_unused(self, purpose: str) -> None:
+        are_alive = np.array([True, *(each.variable() is not None for each in self._registered.values())], np.uint8)
+        are_needed = self._group.all_gather_stacked(are_alive, purpose).max(0)[1:]
+        self._registered = {number: each for (number, each), kept in zip(self._registered.items(), are_needed, strict=True) if kept}
 
     def scatter(self, variables: Sequence[Sharded], *, keeps_whole: bool = False) -> None:
         """Has rank 0's whole values replace the shards. On other ranks they arrive in the barrier that must follow."""
@@ -83,8 +88,11 @@ class ShardStore:
                 thread=threading.current_thread().name,
             )
         with self._reading:
-            self._coordinator.request(json.dumps({"read": sharded.number}))
+            self._request_value(sharded)
             return self._gathered.pop()
+
+    def _request_value(self, sharded: Sharded) -> None:
+        self._coordinator.request(json.dumps({"read": sharded.number}))
 
     def _serve(self, texts: Sequence[str]) -> None:
         requests = [json.loads(text or "{}") for text in texts]

@@ -55,7 +55,12 @@ class TensorRules:
             return self._deferred(op, inputs, shape)
         if op.type in REDUCTIONS and first.is_replicated and shape is not None and math.prod(shape) == 1:
             return self._reduction(op, first) if op.outputs[0].dtype.is_floating or op.outputs[0].dtype.is_bool else None
-        if op.type == "GatherV2" and first.is_replicated and is_lookup(op, first.shape, first.layout):
+        if (
+            op.type == "GatherV2"
+            and first.is_replicated
+            and self._collectives.is_global
+            and is_lookup(op, first.shape, first.layout)
+        ):
             shard = self._schedule.shard(first, first.layout)
             return self._collectives.look_up(lambda rows: tf.gather(shard, rows), first.layout, self._schedule.whole(inputs[1]))
         return None

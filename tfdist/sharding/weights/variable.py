@@ -57,10 +57,10 @@ class Sharded(Placement):
         copy = first_copy(variable)
         self.store, self.variable, self.order = store, weakref.ref(variable), next(self._created)
         self.name, self.shape, self.dtype = variable.name, tuple(variable.shape), variable.dtype
-        self.is_slot, self.layout = variable.tfdist_slot_of is not None, Layout.of(self.shape, store.size)
-        self.rows, self.device = self.layout.rows_of(store.place), copy.device
+        self.is_slot, self.device = variable.tfdist_slot_of is not None, copy.device
+        self.arrange(store.size, store.place)
         with tf.device(self.device):
-            self.shard = UninitializedVariable(shape=[len(self.rows), self.layout.width], dtype=self.dtype, trainable=False)
+            self.shard = self._create_shard()
         self.number: int | None = None
         self.constant: float | None = None
         self._on_host: Callable[[], tf.Tensor] | None = None
@@ -69,6 +69,15 @@ class Sharded(Placement):
         copy._distributed_container = self.variable  # or TensorFlow would ask the handle for it
         copy.handle.tfdist_sharded, copy.__class__, variable.__class__ = self, _Intercepted, _Mirrored
         set_placement([variable], self)
+
+    def _create_shard(self) -> tf.Variable:
+        return UninitializedVariable(shape=self.shard_shape, dtype=self.dtype, trainable=False)
+
+    def arrange(self, size: int, place: int) -> None:
+        """Says which of `size` shards this rank is to hold; none if `place` is `size`."""
+        self.layout = Layout.of(self.shape, size)
+        self.rows = self.layout.rows_of(place)
+        self.shard_shape = len(self.rows), self.layout.width
 
     @property
     def is_whole(self) -> bool:
@@ -93,7 +102,7 @@ class Sharded(Placement):
             value = tf.identity(value)
             lowest = float(tf.reduce_min(value)) if self.is_slot else None
             constant = lowest if self.is_slot and lowest == float(tf.reduce_max(value)) else None
-        read = _filled(self.shape, constant, self.dtype) if constant is not None else _spilled(value) if self.is_slot else None
+        read = _filled(self.shape, constant, self.dtype) if constant is not None else spilled(value) if self.is_slot else None
         self.drop_whole()
         self._on_host, self.constant, self.is_changed = read or (lambda: value), constant, True
 
@@ -121,7 +130,7 @@ class Sharded(Placement):
         return [self.shard]
 
     def local_range(self, variable: tf.Variable) -> range:
-        return range(self.rows.start * self.layout.width, self.rows.stop * self.layout.width)
+        return self.layout.span_of(self.rows)
 
     def read_local(self, variable: tf.Variable) -> tf.Tensor:
         return read_copy(self.buffers(variable)[0])
@@ -132,7 +141,7 @@ class Sharded(Placement):
         self.set_shard(values)
 
     def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
-        tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=tf.reshape(tf.cast(values, self.dtype), self.shard.shape))
+        tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=tf.reshape(tf.cast(values, self.dtype), self.shard_shape))
 
     def note_use(self, *, in_step: bool) -> None:
         """Refuses a function that needs it both whole and sharded."""
@@ -153,7 +162,7 @@ def _filled(shape: tuple[int, ...], constant: float, dtype: tf.DType) -> Callabl
     return lambda: tf.fill(shape, tf.constant(constant, dtype))
 
 
-def _spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
+def spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
     """Loaded optimizer state is several times the size of the weights, so it waits for the next step in a temporary file."""
     shape, dtype = value.shape, value.dtype.as_numpy_dtype
     folder = tempfile.TemporaryDirectory(prefix="tfdist-state-")

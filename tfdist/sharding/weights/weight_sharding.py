@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 import tensorflow as tf
@@ -25,15 +26,15 @@ from tfdist.integration.variables import MirroredVariable
 from tfdist.plans import shards
 from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_gradient
-from tfdist.sharding.weights.partitioner import Partitioner
+from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
 from tfdist.sharding.weights.store import ShardStore
 from tfdist.sharding.weights.variable import Sharded
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
-from tfdist.step.components import Weights
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step
+from tfdist.step.weights import Weights
 from tfdist.xla.compiler import structured_like
 
 _log = logging.getLogger(__name__)
@@ -54,8 +55,11 @@ class WeightSharding(Weights):
 
     def __init__(self, runner: StepRunner, coordinator: Coordinator, groups: Sequence[Sequence[int]], fusion_bytes: int) -> None:
         self._context, self._groups, self._fusion_bytes = runner.context, groups, fusion_bytes
-        self._store = ShardStore(runner.group, coordinator, groups)
+        self._store = self._create_store(runner, coordinator)
         self._sharded, self._is_chief = weakref.WeakSet[Sharded](), runner.group.rank == 0
+
+    def _create_store(self, runner: StepRunner, coordinator: Coordinator) -> ShardStore:
+        return ShardStore(runner.group, coordinator, self._groups)
 
     @functools.cached_property
     def _collectives(self) -> ShardCollectives:
@@ -80,17 +84,17 @@ class WeightSharding(Weights):
         if is_divisible and isinstance(variable, MirroredVariable) and placement_of(variable) is REPLICATED:
             with tf.init_scope():
                 if first_copy(variable).is_initialized():  # else the first run of a traced step initializes it
-                    self._sharded.add(Sharded(variable, self._store))
+                    self._sharded.add(self._store.create(variable))
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         in_use = optimizer_features(getattr(call.model, "optimizer", None) if trains else None)
         check_compatible(self.features, in_use, {Feature.EAGER: call.model.run_eagerly or None})
-        weights = _sharded_among(model_variables(call.model))
+        weights = sharded_among(model_variables(call.model))
         if any(each.number is None for each in weights):  # frees the whole copy before tracing needs memory
             self._store.synchronize(weights)
             if self._is_chief:
                 mib = sum(size_bytes(each.variable()) for each in weights) / 2**20
-                notice(_log, "Sharded %d variables (%.1f MiB) over %d ranks.", len(weights), mib, len(self._groups[0]))
+                notice(_log, "Sharded %d variables (%.1f MiB) over %d ranks.", len(weights), mib, self._store.size)
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
         self._store.fit_thread = threading.current_thread()
@@ -99,7 +103,7 @@ class WeightSharding(Weights):
         self._store.fit_thread = None
 
     def reshard(self, variables: Sequence[tf.Variable]) -> None:
-        if sharded := _sharded_among(variables):
+        if sharded := sharded_among(variables):
             self._store.synchronize(sharded)
 
     def reduce_scatter(self, gradient: Gradient, state: ReducerState | None = None) -> tf.Tensor | None:
@@ -109,13 +113,22 @@ class WeightSharding(Weights):
         return mark_gradient(self._context.weighted(local, may_branch=False)[0], self._collectives.add_gradient(local, state))
 
     def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
-        self._collectives.states, self._store.is_in_step = [], True
+        self._collectives.states = []
         try:
-            return self._partition(step, run_phases)
+            with self._in_step():
+                return self._partition(step, run_phases)
         finally:
-            self._collectives.states, self._store.is_in_step = [], False
+            self._collectives.states = []
 
-    def _partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+    @contextlib.contextmanager
+    def _in_step(self) -> Iterator[None]:
+        self._store.is_in_step = True
+        try:
+            yield
+        finally:
+            self._store.is_in_step = False
+
+    def _trace(self, step: Step, run_phases: Callable[[], _Result]) -> tf.Graph:
         def traced() -> _Result:
             step.restart()
             return run_phases()
@@ -123,26 +136,45 @@ class WeightSharding(Weights):
         graph_state()  # the traced graph shares it
         graph = func_graph.func_graph_from_py_func("tfdist_replicated_step", traced, (), {})
         tf.compat.v1.get_default_graph().tfdist_source = graph  # which owns the Python functions that operations call
+        return graph
+
+    def _partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        graph = self._trace(step, run_phases)
         captured = [*graph.external_captures, *tf.nest.flatten([closure() for closure in graph.deferred_external_captures])]
         used = self._register(captured)
         written = step.written | step.assigned_weights
         unsharded = [each for each in used if id(each.variable()) in written]
         by_handle = {id(each.handle): each for each in used if each not in unsharded}
-        partitioner = Partitioner(Schedule(self._collectives, self._fusion_bytes), {each.shape for each in used}, unsharded)
         current = tf.compat.v1.get_default_graph()
-        outputs = partitioner.run(graph, [by_handle.get(id(each)) or current.capture(each) for each in captured])
-        step.before_barrier = functools.partial(
-            self._store.scatter, used, keeps_whole=self._keeps_whole and not partitioner.written
+        outputs, changed = self._copy(
+            graph, [by_handle.get(id(each)) or current.capture(each) for each in captured], used, unsharded
         )
-        while current.building_function:  # or each call of these functions would ask for the variables' handles
-            for each in used:
-                current._watched_variables.discard(first_copy(each.variable()))
-            current = current.outer_graph
+        step.before_barrier = self._preparation(used, changed)
+        self._unwatch(used)
         return structured_like(graph, outputs)
+
+    def _unwatch(self, variables: Sequence[Sharded]) -> None:
+        """Keeps each call of the functions that are being traced from asking for the variables' handles."""
+        graph = tf.compat.v1.get_default_graph()
+        while graph.building_function:
+            for each in variables:
+                graph._watched_variables.discard(first_copy(each.variable()))
+            graph = graph.outer_graph
+
+    def _copy(
+        self, graph: tf.Graph, inputs: Sequence[Value], used: Sequence[Sharded], unsharded: Sequence[Sharded]
+    ) -> tuple[list[tf.Tensor], set[Sharded]]:
+        """The outputs of the partitioned graph, and the variables that it writes."""
+        partitioner = Partitioner(Schedule(self._collectives, self._fusion_bytes), {each.shape for each in used}, unsharded)
+        return partitioner.run(graph, inputs), partitioner.written
+
+    def _preparation(self, used: Sequence[Sharded], written: Collection[Sharded]) -> Callable[[], None]:
+        """What makes the shards current before each run of the step that was just traced."""
+        return functools.partial(self._store.scatter, used, keeps_whole=self._keeps_whole and not written)
 
     def _register(self, captured: Sequence[tf.Tensor]) -> list[Sharded]:
         found = sorted((each.tfdist_sharded for each in captured if hasattr(each, "tfdist_sharded")), key=lambda each: each.order)
-        used = _sharded_among(each.variable() for each in found)
+        used = sharded_among(each.variable() for each in found)
         for each in used:
             each.note_use(in_step=True)
         with tf.init_scope():
@@ -168,7 +200,7 @@ class TableSharding(WeightSharding):
     def begin_step(self) -> bool:
         call = current_call() if is_running() else None
         if call is not None:  # the step of a model that is not built may create a table
-            return not tf.executing_eagerly() and (not call.model.built or bool(_sharded_among(model_variables(call.model))))
+            return not tf.executing_eagerly() and (not call.model.built or bool(sharded_among(model_variables(call.model))))
         # A custom training loop uses whole tables, which must start as rank 0's.
         if new := [each for each in self._sharded if each.number is None and placement_of(each.variable()) is each]:
             self._store.synchronize(sorted(new, key=lambda each: each.order))
@@ -183,16 +215,17 @@ class TableSharding(WeightSharding):
         needs_owners = Feature.KFAC in optimizer_features(getattr(call.model, "optimizer", None))
         if needs_owners or call.model.run_eagerly or tf.config.functions_run_eagerly():  # likewise
             self.reshard(training_variables_of(call.model))
-        for each in _sharded_among(training_variables_of(call.model)) if needs_owners else ():
+        for each in sharded_among(training_variables_of(call.model)) if needs_owners else ():
             set_placement([each.variable()], REPLICATED)
             each.release()
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         super().on_fit_end(model, completed=completed)
-        for each in _sharded_among(training_variables_of(model)) if completed else ():  # so that no rank needs the others to save
+        for each in sharded_among(training_variables_of(model)) if completed else ():  # so that no rank needs the others to save
             each.materialize()
 
 
-def _sharded_among(variables: Iterable[tf.Variable]) -> list[Sharded]:
+def sharded_among(variables: Iterable[tf.Variable]) -> list[Sharded]:
+    """The placements of those that are sharded, each once."""
     placements = (placement_of(unwrap(variable)) for variable in variables)
     return list(dict.fromkeys(each for each in placements if isinstance(each, Sharded)))
