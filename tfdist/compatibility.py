@@ -30,6 +30,7 @@ class Feature(enum.Enum):
     HOROVOD = "the Horovod backend"
     KERAS_2 = "Keras 2"
     KFAC = "`KFAC`"
+    LOCAL_PIPELINE = "a pipeline within a process"
     LOCAL_WEIGHTS = "`LocalSGD`, `DiLoCo` or `FederatedAveraging`"
     LOSS_SCALING = "loss scaling"
     MID_EPOCH_CHECKPOINTS = "`CheckpointAndResume(every_steps=)`"
@@ -73,8 +74,7 @@ CONFLICTS = (
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
     _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"),
     _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
-    _conflict("WEIGHT_SHARDING ELASTIC", "the only copy of a shard would be lost with its rank"),
-    _conflict("WEIGHT_SHARDING PIPELINE", "both decide which rank holds a variable"),
+    _conflict("WEIGHT_SHARDING LOCAL_PIPELINE", "gathers run in one order, so stages would take turns; use a pipeline over ranks"),
     _conflict("WEIGHT_SHARDING SYNC", "ranks gather weights from each other in every step"),
     _conflict("WEIGHT_SHARDING POWER_SGD", "PowerSGD needs a residual of full size on every rank; use `bf16` or `int8`"),
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),

@@ -99,6 +99,7 @@ class FeatureSet(NamedTuple):
             "GLOBAL_CLIPPING": self.clips,
             "GLOBAL_SHARDING": self.sharding == "optimizer",
             "HOROVOD": self.launcher == "horovod",
+            "LOCAL_PIPELINE": self.pipeline and "ranks" not in self.pipeline,
             "LOCAL_WEIGHTS": self.sync not in ("", "stale"),
             "LOSS_SCALING": self.precision,
             "MID_EPOCH_CHECKPOINTS": self.checkpoints,

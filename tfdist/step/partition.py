@@ -110,7 +110,7 @@ class PartitionedUpdater(Updater):
     def _held(self, optimizer: keras.optimizers.Optimizer | None) -> list[tuple[tf.Variable, tf.Variable]]:
         """The variables that are partitioned in `fit`, each with the weight whose owner holds it."""
         found = [(slot, variable) for each in nested(optimizer) for slot, variable in slots_of(each)]
-        return list({id(slot): (slot, variable) for slot, variable in found if not placement_of(variable).is_sharded}.values())
+        return list({id(slot): (slot, variable) for slot, variable in found if not placement_of(slot).is_sharded}.values())
 
     def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
         if isinstance(placement_of(held), Owned) or placement_of(variable).is_sharded:
