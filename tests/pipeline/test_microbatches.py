@@ -83,6 +83,21 @@ def test_each_stage_accumulates_across_epochs():
         assert int(optimizer.iterations.numpy()) == 4
 
 
+class Overflowing(Accumulating):
+    def update(self, k, i, gradients):
+        super().update(k, i, [np.nan_to_num(each) for each in gradients])
+
+
+@on_ranks(Layout(1))
+def test_an_overflow_adds_nothing_to_its_update():
+    x, y = some_data(28)
+    data = x, np.where(np.arange(28)[:, None] == 9, np.float32("nan"), y)  # in the last batch of an update, then in the first
+    for inner in [GradientAccumulation(sgd(), 3), *([sgd(gradient_accumulation_steps=3)] if KERAS_3 else [])]:
+        fit(model := pipeline(2, "spectrain", 1, LossScaleOptimizer(inner, 64.0)), data)
+        assert_close(model.model.get_weights(), Overflowing(2, "spectrain", 3).trained(data, 4))
+        assert (model.optimizer.scale, int(inner.iterations.numpy())) == (4, 4)
+
+
 class Adam(Reference):
     def __init__(self, *arguments):
         super().__init__(*arguments)

@@ -10,6 +10,8 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import reference
 from tests.steps import logged
+from tests.sync import test_combinations as local
+from tests.sync.test_local_sgd import between_hosts, some_rows
 from tests.training import assert_same_training, train, train_ours, train_plain
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
@@ -17,6 +19,7 @@ from tfdist._compat.variables import copies
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation, KFAC
+from tfdist.sync import LocalSGD
 
 RNG = np.random.default_rng(0)
 RATE, DAMPING, KL_CLIP = 0.5, 0.02, 0.05
@@ -343,3 +346,26 @@ def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplif
     assert np.linalg.norm(compressed - rounded) < 1e-4 * np.linalg.norm(exact)
     assert np.linalg.norm(rounded - exact) > 10 * 2**-8 * np.linalg.norm(exact)
     assert sum("amplifies" in line for line in lines) == strategy.is_chief
+
+
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
+def test_local_steps_have_the_factors_of_their_host():
+    """On one host, they are the steps of all ranks. The second rank has no sample of the last batch."""
+    given = {"optimizer": lambda: KFAC(0.05, damping=0.3, **SETTINGS), "data": some_rows(17)}
+    wanted = local.train(None, **given)
+    for sharding, xla in ((False, local.XLA), ("hosts", {})):
+        found = local.train(LocalSGD(3, scope="hosts"), options={"shard_optimizer": sharding}, **given, **xla)
+        assert local.distance(found, wanted) < 1e-5
+
+
+@on_ranks(Layout(4, 1, "mpi"))
+def test_hosts_shard_their_factors_and_resume():
+    """One rank of each host owns the only layer."""
+
+    def build():
+        return keras.Sequential([keras.Input((6,)), local.dense(1, 1)])
+
+    given = LocalSGD(3, scope="hosts"), lambda: KFAC(0.05, damping=0.3, **SETTINGS), build
+    with between_hosts(ranks_a_host=2):
+        found = local.train_and_resume("factors", *given, options={"shard_optimizer": "hosts"})
+        assert local.distance(found, local.train(*given)) < 1e-5
