@@ -1,5 +1,7 @@
 """K-FAC in pipelines: synchronous schedules against the plain model, asynchronous ones against NumPy."""
 
+import os
+
 import keras
 import numpy as np
 import tensorflow as tf
@@ -16,6 +18,7 @@ from tests.training import dense, init, some_data
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation, KFAC
 from tfdist.pipeline import PipelineModel
+from tfdist.sync import LocalSGD
 
 DAMPING, KL_CLIP = 0.3, 0.003
 
@@ -107,3 +110,10 @@ def test_whole_sharded_pipelines_with_an_empty_shard():
     expected = once("K-FAC of two layers", lambda: trained(compiled(tanh_chain(2), kfac()), data=some_data(9)))
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
     assert_close(trained(staged(strategy, kfac), data=some_data(9)), expected)
+
+
+@on_ranks(FOUR, Layout(2, 2, "mpi"))
+def test_local_steps_of_one_host_are_those_of_all_ranks():
+    options = {"pipelined": 2, "shard_optimizer": "hosts"} if os.environ["OMPI_COMM_WORLD_SIZE"] == "4" else {"pipelined": True}
+    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(7, scope="hosts"), **options)
+    assert_close(trained(staged(strategy, kfac, "spectrain")), Preconditioned(2, "spectrain").trained(INTERLEAVED, 2))

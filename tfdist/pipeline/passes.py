@@ -81,7 +81,7 @@ class Passes:
         self._state["sums"][k] = gradients
         if stages.factors is not None:
             with stages.device(k):
-                total = stages.factors.add(k, calls, entry["samples"], back["scale"], *self._state["factors"][k])
+                total = stages.factors.add(k, calls, entry["samples"], back, *self._state["factors"][k])
             self._state["factors"][k] = [total]
 
     def update(self, which: Sequence[int], before: Callable[[], None] = lambda: None) -> None:

@@ -34,6 +34,7 @@ from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
 from tfdist.pipeline.preprocessing import add_preprocessing
+from tfdist.pipeline.stage_factors import shard_by_layer
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
@@ -205,6 +206,8 @@ class PipelineModel(keras.Model):
         jit = cast(Jit, kwargs.pop("jit_compile", "auto" if KERAS_3 else False))
         super().compile(optimizer, *args, **kwargs, jit_compile=False)  # Keras would compile the whole step, for one device
         self._compile_config.config["jit_compile"] = jit
+        if self._hidden.owners is not None and Feature.KFAC in optimizer_features(self.optimizer):
+            shard_by_layer(self.model)
         self._hidden.runner, self._hidden.jit = None, jit_compile.resolve_jit(self.model, jit) if KERAS_3 else jit
 
     def compile_from_config(self, config: dict[str, object]) -> None:

@@ -1,14 +1,18 @@
 """Sums K-FAC's factors over the micro-batches of a stage, and over its replicas."""
 
+from __future__ import annotations
+
 import functools
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple, TypeAlias
 
-import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
+from tfdist.pipeline.links import Backward
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.step.factor_sums import Factors, FactorSums, LayerCalls
 from tfdist.step.runner import StepRunner
@@ -38,28 +42,27 @@ class StageFactors:
         self, factors: Factors, runner: StepRunner, variables: Mapping[int, Sequence[tf.Variable]], seen: set[int], updates: int
     ) -> None:
         self._factors, self._runner, self._updates = factors, runner, updates
-        self._kernels = {index: weights[0] for index, weights in factors.weights.items()}
+        self._kernels = factors.kernels
         self._owners = runner.updater if isinstance(runner.updater, StageRanks) else None
         if self._owners is not None and self._kernels:
-            flags = runner.group.all_gather_stacked(np.array([index in seen for index in self._kernels], np.int64))
-            seen = {index for index, flag in zip(self._kernels, flags.any(0), strict=True) if flag}
-            for kernel, *others in factors.weights.values():
-                for bias in others:  # they are preconditioned as one matrix
-                    bias.tfdist_updaters = kernel.tfdist_updaters
+            flags = self._owners.along.all_gather(tf.constant([float(i in seen) for i in self._kernels]), "tfdist.stage.layers")
+            seen = {index for index, flag in zip(itertools.cycle(self._kernels), flags.numpy()) if flag}
         held = {k: {id(unwrap(variable)) for variable in each} for k, each in variables.items()}
         self._layers = {k: [index for index in sorted(seen) if id(self._kernels[index]) in held[k]] for k in held}
         self._seen = seen
 
-    def add(self, k: int, calls: LayerCalls, samples: tf.Tensor, loss_scale: tf.Tensor, earlier: Sums | None = None) -> Sums:
+    def add(self, k: int, calls: LayerCalls, samples: tf.Tensor, back: Backward, earlier: Sums | None = None) -> Sums:
         """Adds a micro-batch of stage k, if factors are due."""
 
         def terms(calls: LayerCalls) -> _ByLayer:
-            return {index: self._factors.sums(index, calls.get(index, ()), loss_scale) for index in self._layers[k]}
+            return {index: self._factors.sums(index, calls.get(index, ()), back["scale"]) for index in self._layers[k]}
 
         layers = before = terms({}) if earlier is None else earlier.layers
+        counts = back["share"] > 0  # not once this pipeline's data has ended
         if before:
-            layers = tf.cond(self._is_due(before), lambda: tf.nest.map_structure(tf.add, before, terms(calls)), lambda: before)
-        return Sums(layers, tf.cast(samples, tf.float32) + (0.0 if earlier is None else earlier.samples))
+            is_due = counts & self._is_due(before)
+            layers = tf.cond(is_due, lambda: tf.nest.map_structure(tf.add, before, terms(calls)), lambda: before)
+        return Sums(layers, tf.where(counts, tf.cast(samples, tf.float32), 0.0) + (0.0 if earlier is None else earlier.samples))
 
     def updating(self, stages: Mapping[int, Sums]) -> AbstractContextManager[None]:
         """The context in which the optimizer updates some stages."""
@@ -96,3 +99,11 @@ class StageFactors:
             if is_needed:
                 product = tf.reduce_sum(ranks.all_gather(tf.reshape(product, [1]), "tfdist.stage.products"))
         return product * self._updates
+
+
+def shard_by_layer(model: keras.Model) -> None:
+    """Has the ranks that update a kernel update its bias too, since K-FAC preconditions them as one matrix."""
+    for layer in model._flatten_layers():
+        if isinstance(layer, keras.layers.Dense | keras.layers.Conv2D) and getattr(layer, "bias", None) is not None:
+            kernel = layer._kernel if "_kernel" in vars(layer) else getattr(layer, "kernel", layer.bias)
+            unwrap(layer.bias).tfdist_updaters = unwrap(kernel).tfdist_updaters

@@ -27,7 +27,7 @@ class FactorSums(NamedTuple):
 class Factors(Protocol):
     """What K-FAC offers a pipeline."""
 
-    weights: dict[int, list[tf.Variable]]  # the kernel of each layer, then its bias if that is trained
+    kernels: dict[int, tf.Variable]
 
     def take_calls(self, variables: Sequence[tf.Variable]) -> LayerCalls:
         """The calls of these variables' layers in the backward pass that was just traced."""

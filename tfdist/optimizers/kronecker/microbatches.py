@@ -17,16 +17,13 @@ class MicrobatchFactors:
     def __init__(self, curvature: Curvature, every_steps: int) -> None:
         self._curvature, self._every_steps = curvature, every_steps
         self._blocks = {block.kernel: block for block in curvature.blocks}
-        self.weights = {
-            index: [weight_of(block.layer), *([] if block.bias is None else [unwrap(block.layer.bias)])]
-            for index, block in self._blocks.items()
-        }
+        self.kernels = {block.kernel: weight_of(block.layer) for block in curvature.blocks}
 
     def take_calls(self, variables: Sequence[tf.Variable]) -> LayerCalls:
         trained, calls = {id(unwrap(variable)) for variable in variables}, LayerCalls()
         for index, block in self._blocks.items():
             uses = [use for each in take_uses(block.layer) for use in each]
-            if uses and id(self.weights[index][0]) in trained and (len(block.shapes[0]) == 3 or _is_per_sample(uses[0].inputs)):
+            if uses and id(self.kernels[index]) in trained and (len(block.shapes[0]) == 3 or _is_per_sample(uses[0].inputs)):
                 calls[index] = [(use.inputs, use.gradient) for use in uses]
         return calls
 
