@@ -218,7 +218,7 @@ class CheckpointAndResume(ControlCallback):
         return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
-        if self._resumed is not None:
+        if self._resumed is not None and shuffles is self._shuffles:  # a `CallbackList` may hold the hooks of an earlier `fit`
             self._resumed.before_first_epoch()
         shuffles.record(first_epoch())
 

@@ -119,8 +119,6 @@ def test_clients_with_loss_scaling_and_steps_per_execution():
     assert int(found.steps_per_execution) == 2
     assert found.optimizer.scale == 4 * 2**4  # a client with few steps would never reach a usable scale of its own
     assert distance(found, train(federated(proximal=0.5))) < 1e-5
-    with refused(IncompatibleFeaturesError, federated=True, ema="SGD"):
-        train(federated(), lambda: sgd(use_ema=True))
 
 
 @on_ranks(Layout(2, 1, "mpi"))

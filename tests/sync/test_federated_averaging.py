@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import pathlib
 from unittest import mock
 
 import keras
@@ -13,6 +14,7 @@ import tfdist
 from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
 from tests.sync.test_local_sgd import some_rows
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
@@ -231,6 +233,27 @@ def test_shuffled_clients_resume_exactly():
             whole[-1] if keras.__version__ >= "3" else pytest.approx(whole[-1])
         )  # Keras 2 adds its metrics later
         assert steps[0] == step
+
+
+@of_keras_3
+@on_ranks(Layout(2, 2, "mpi"))
+def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
+    def train(*callbacks):
+        keras.utils.set_random_seed(1)
+        strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging(2))
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((6,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)])
+            model.compile(keras.optimizers.SGD(0.01, 0.5, gradient_accumulation_steps=2), "mse")
+        model.fit(*clients()[4 * strategy.rank], batch_size=BATCH, epochs=2, verbose=0, callbacks=list(callbacks))
+        return model.get_weights()
+
+    with mock.patch("tfdist.callbacks.checkpoint_and_resume._log") as log:
+        whole = train(CheckpointAndResume("saved", keep=9, every_steps=1))
+    assert log.warning.call_count == this_rank()  # rank 0 has 4 steps, and rank 1 has 8
+    if this_rank() == 0:
+        pathlib.Path("saved/epoch-000002.tfdist").unlink()
+        assert [each.name for each in pathlib.Path("saved").glob("*01-step*.tfdist")] == ["epoch-000001-step-00000002.tfdist"]
+    np.testing.assert_equal(train(CheckpointAndResume("saved")), whole)
 
 
 def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):

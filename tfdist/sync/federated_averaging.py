@@ -31,7 +31,8 @@ class FederatedAveraging(Sync):
     steps, and `fit` takes no data. The batch size is that of a client. The optimizer state is reset for each client, including
     the step count that a schedule reads: to change the learning rate between rounds, use `LearningRateScheduler`. Batch
     normalization statistics are averaged like weights. A client that has not finished when the epoch ends is left out.
-    `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number of rounds.
+    `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number of rounds. In an elastic job, the
+    other ranks retrain the simulated clients of a lost rank; a rank that is itself a client drops out.
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.
@@ -81,4 +82,9 @@ class FederatedAveraging(Sync):
 
     @property
     def features(self) -> Features:
-        return {**super().features, Feature.FEDERATED: True}
+        return {
+            **super().features,
+            Feature.FEDERATED: True,
+            Feature.RANK_CLIENTS: self.clients is None,
+            Feature.STATEFUL_SYNC: None,
+        }

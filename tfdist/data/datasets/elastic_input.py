@@ -49,7 +49,7 @@ def for_elastic_steps(dataset: object, strategy: tf.distribute.Strategy, reread:
     if not isinstance(dataset, RankDataset) or not is_ours(strategy) or not group_of(strategy).global_world.is_elastic:
         return dataset
     source, group = dataset._source, group_of(strategy)
-    check_compatible({Feature.ELASTIC: True, Feature.PER_RANK_DATA: source.is_per_rank})
+    check_compatible({Feature.ELASTIC: True, Feature.PER_RANK_DATA: source.is_per_rank and not source.client_datasets})
     if reread is not None:
         return _ElasticDataset(_PartialReads(source, group, reread, checks=strategy.check_input != "off"), strategy)
     if not isinstance(source, GlobalInput):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 import math
 import weakref
 from collections.abc import Mapping
@@ -13,9 +14,11 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
+from tfdist.comm.tensors import host_variable
 from tfdist.data.datasets.per_rank import check_per_rank_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.fit.loop import running_fit
+from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.integration.variables import MirroredVariable
 from tfdist.state.store import assign, Snapshot
 from tfdist.state.training_state import training_variables
@@ -25,6 +28,8 @@ from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, Weig
 from tfdist.sync.policies.base import statistics_of
 from tfdist.sync.policies.clients import ClientInput
 from tfdist.sync.policies.server_ema import check_ema, update_ema
+
+_log = logging.getLogger(__name__)
 
 
 class FederatedRounds(WeightAveraging):
@@ -37,9 +42,10 @@ class FederatedRounds(WeightAveraging):
 
     def __init__(self, sync: FederatedAveraging, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        self._round = self._finished_samples = 0
+        self._rounds, self._finished_samples = host_variable(0, tf.int64), 0
         self._is_in_round = False
-        self._has_own_data = sync.clients is None and self._group.size > 1
+        self._taken: list[int] | None = None  # this rank's clients, while it can take over those of a lost rank
+        self._has_own_data = sync.clients is None and (self._group.size > 1 or runner.recovery.is_elastic)
         self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
         self._client_state: Snapshot = []  # while resuming
         self._totals: list[tf.Tensor] = []
@@ -47,13 +53,30 @@ class FederatedRounds(WeightAveraging):
         self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
         self._anchors: dict[int, tf.Variable] = {}
 
+    @property
+    def _round(self) -> int:
+        return int(self._rounds.numpy())
+
+    @property
+    def pending_steps(self) -> int | None:
+        return self.steps if self._is_stepping or self.steps else None
+
+    def variables(self) -> list[tf.Variable]:
+        return [*super().variables(), self._rounds] if self._runner.recovery.is_elastic else super().variables()
+
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
             check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
+            if self._runner.recovery.is_joining:
+                _log.warning("This worker joins as a new client. It has no rank yet: do not choose its data by `strategy.rank`.")
         if self._sync.clients is None or not hasattr(self, "_input"):  # simulated clients continue their shuffles in the next `fit`
             self._input = ClientInput(self._sync, dataset, lambda: self._round)
-        self._input.rank, self._input.size = self._group.rank, self._group.size
+        self._share_clients()
         return self._input
+
+    def _share_clients(self) -> None:
+        """Notes the ranks of the next round while all agree on them; a joining worker takes part from its second round on."""
+        self._input.rank, self._input.size = None if self._runner.recovery.is_joining else self._group.rank, self._group.size
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
@@ -75,7 +98,7 @@ class FederatedRounds(WeightAveraging):
         return self._sync.local_epochs * math.gcd(*(max(int(client.cardinality()), 1) for client in self._sync.clients or ()))
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        self._is_in_round = False
+        self._is_in_round, self._taken = False, None
         super().on_fit_end(model, completed=completed)
 
     def end_epoch(self) -> None:
@@ -108,12 +131,32 @@ class FederatedRounds(WeightAveraging):
         self._runner.initial_values.broadcast_new()
         self._begin_round(model)
         self._is_in_round = True
-        clients = self._input.clients()
-        self._input.begin_reading(clients)
-        steps = [self._input.steps[client] for client in clients] or [1]
-        self._client_ends = list(itertools.accumulate(steps))
+        self._group.record_fingerprint(tf.constant(0, tf.int64))  # ranks have no batch in common
+        if self._runner.recovery.has_just_joined:  # it has traced a synchronous step
+            retrace_train_step(model)
+        self._taken = [] if self._runner.recovery.is_elastic and self._sync.clients else None
+        self._begin_clients(self._input.clients())
         self._totals, self._finished_samples = [tf.zeros_like(start) for start in self._start], 0
-        return sum(steps)
+        return self._client_ends[-1]
+
+    def _begin_clients(self, clients: list[int]) -> None:
+        self._input.begin_reading(clients)
+        self._client_ends = [self.steps + end for end in itertools.accumulate([self._input.steps[each] for each in clients] or [1])]
+        if self._taken is not None:
+            self._taken += clients
+
+    def _retrain_lost_clients(self, taken: list[int]) -> None:
+        """Shares out the round's clients that no remaining rank has taken. No callback sees their steps."""
+        is_taken = self._group.all_gather_stacked(np.isin(range(len(self._input.steps)), taken).astype(np.int8), self._purpose())
+        if clients := self._input.clients(without=np.flatnonzero(is_taken.any(0)).tolist()):
+            self._begin_clients(clients)
+            with tf.device("CPU:0"):
+                iterator = iter(self._input.batches_of(clients))
+            while self._client_ends:
+                self.begin_steps(self._model)
+                self._model.train_function(iterator)
+                self.end_steps()
+            self._input.end_reading(iterator)
 
     def common_steps(self) -> int:
         self._localize_weights()
@@ -134,9 +177,12 @@ class FederatedRounds(WeightAveraging):
             self._reset_client()
         self._counts.assign([self.steps, self._finished_samples])
         super()._end_round()
-        self._round += 1
+        self._rounds.assign_add(1)
 
     def _reduce_round(self) -> None:
+        self._share_clients()
+        if self._taken is not None:
+            self._retrain_lost_clients(self._taken)
         if seeds := self._seeds():  # ranks take different numbers of steps, and a checkpoint has one state for all
             states = self._group.all_gather_stacked(np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose())
             for seed, state in zip(seeds, states.max(0), strict=True):
@@ -169,7 +215,7 @@ class FederatedRounds(WeightAveraging):
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         """Within a round it is called twice: callbacks begin the epoch with the common weights, and then the clients continue."""
-        self._round = int(saved["rounds"])
+        self._rounds.assign(int(saved["rounds"]))
         self._input.fast_forward([] if self._sync.clients else [0])  # the next `fit` may read this rank's own data too
         if "clients" not in saved:
             super()._restore(model, saved)
