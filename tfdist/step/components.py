@@ -15,11 +15,9 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.elastic_subgroup import ElasticSubgroup
-from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batch_source import BatchSource
-from tfdist.step.step import Step
 
 _Result = TypeVar("_Result")
 Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
@@ -227,25 +225,6 @@ class Recovery(Component):
 
     def exit_if_evicted(self) -> None:
         """Ends this process if the others have continued without it."""
-
-
-class Weights(Component):
-    """Supplies the weights to all phases. By default each replica holds them whole."""
-
-    def begin_step(self) -> bool:
-        """Returns whether the step must go through `partition`."""
-        return False
-
-    def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
-        """Traces a step so that it works on shards."""
-        return run_phases()
-
-    def reduce_scatter(self, gradient: Gradient, state: ReducerState | None = None) -> tf.Tensor | None:
-        """The reduced gradient of a sharded variable; None if it must be all-reduced."""
-        return None
-
-    def reshard(self, variables: Sequence[tf.Variable]) -> None:
-        """Makes rank 0's values of sharded variables those of the job, and frees whole copies; all ranks must call it."""
 
 
 class Updater(Component):

@@ -30,12 +30,13 @@ from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
 from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
 from tfdist.step.compiled import run_with_xla
-from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater, Weights
+from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
 from tfdist.step.data_parallel import DataParallelGroup
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
+from tfdist.step.weights import Weights
 from tfdist.xla.compiler import Jit
 from tfdist.xla.scopes import outside_xla
 
