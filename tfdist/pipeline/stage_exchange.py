@@ -6,6 +6,7 @@ import tensorflow as tf
 
 from tfdist._compat.variables import unwrap
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.state.placement import placement_of
 from tfdist.step.runner import StepRunner
 
 
@@ -20,7 +21,10 @@ class ReplicaExchange:
         """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies stay equal."""
         pairs = zip(gradients, self._variables, strict=True)
         others = {index: gradient for index, (gradient, variable) in enumerate(pairs) if not is_tied(variable)}
-        totals = dict(zip(others, self.exchange_dense(list(others.values())), strict=True))
+        sharded = [index for index in others if placement_of(self._variables[index]).is_sharded and self._owners.reducer is None]
+        totals = {index: total for index in sharded if (total := self._reduce_scatter(index, others[index])) is not None}
+        whole = {index: gradient for index, gradient in others.items() if index not in totals}
+        totals.update(zip(whole, self.exchange_dense(list(whole.values())), strict=True))
         for index, variable in sorted(enumerate(self._variables), key=lambda item: item[1].tfdist_order):
             if index not in others:
                 with tf.control_dependencies(list(totals.values())):  # one order on all ranks
@@ -30,6 +34,10 @@ class ReplicaExchange:
             return sums
         found = runner.sync.exchange(sums, self._variables, None if step.is_accumulated else step.samples)
         return sums if found is sums else runner.data_parallel.tie(self._variables, found)
+
+    def _reduce_scatter(self, index: int, gradient: tf.Tensor) -> tf.Tensor | None:
+        gradient.set_shape(self._variables[index].shape)
+        return self._runner.weights.reduce_scatter(gradient)
 
     def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         reducer, step = self._owners.reducer, self._runner.context.step

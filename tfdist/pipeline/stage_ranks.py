@@ -183,7 +183,7 @@ class StageRanks(PartitionedUpdater):
 
     def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
         slots = [pair for pair in super()._held(optimizer) if placement_of(pair[0]) is not PARTIAL]
-        return [*self._weights.values(), *slots]
+        return [*(pair for pair in self._weights.values() if not placement_of(pair[0]).is_sharded), *slots]
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         check_slots(optimizer)

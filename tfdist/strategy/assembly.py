@@ -29,6 +29,8 @@ from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stage_replicas import StageReplicas
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.sharding.redundant import RedundantSharding
+from tfdist.sharding.weights.elastic import ElasticWeightSharding
+from tfdist.sharding.weights.stages import StageWeightSharding
 from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
@@ -147,7 +149,12 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
-    if backend.is_elastic and options.shard_optimizer:
+    if backend.members is not None and options.shard_weights:
+        runner.weights = weights = ElasticWeightSharding(runner, coordinator, backend.members, options.fusion_bytes)
+        runner.updater = weights.updater
+    elif options.pipelined > 1 and options.shard_weights:
+        runner.weights, groups = StageWeightSharding(runner, coordinator, options.pipelined, options.fusion_bytes), []
+    elif backend.is_elastic and options.shard_optimizer:
         runner.updater = RedundantSharding(runner)
     elif groups and options.shard_weights:
         runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
