@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection
 from typing import Any
 
 import tensorflow as tf
@@ -132,7 +132,7 @@ class KFAC(Wrapper):
     def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
         given = {self.index_of(variable): merge_duplicates(total) for total, variable in zip(reduced, variables, strict=True)}
         context = tf.distribute.get_replica_context()
-        context.merge_call(lambda distribution: self._update_curvature(distribution, given))
+        context.merge_call(lambda distribution: self._update_curvature(distribution, given.keys()))
         preconditioned, inner_product = self._curvature().precondition(given)
         total = context.merge_call(self._curvature().sum_products, args=(inner_product,))
         scale = 1.0 if self.kl_clip is None else self._kl_scale(total)
@@ -142,7 +142,7 @@ class KFAC(Wrapper):
                     given[index] = tf.cast(value, given[index].dtype)
         apply_reduced(self.inner_optimizer, list(given.values()), variables)
 
-    def _update_curvature(self, distribution: tf.distribute.Strategy, given: Mapping[int, Gradient]) -> None:
+    def _update_curvature(self, distribution: tf.distribute.Strategy, given: Collection[int]) -> None:
         """Updates the factors and inverses that are due; called once, in cross-replica context."""
         call = current_call()
         if call is not None:
@@ -158,10 +158,7 @@ class KFAC(Wrapper):
         divisor = 1.0 if scale is None else first_copy(scale).read_value()
         damping = self._current(self.damping)
         every_steps = self.factor_update_steps, self.inverse_update_steps
-        # In a local step, nothing else orders the all-reduces of gradients and factors within a host.
-        dense = [each for each in given.values() if isinstance(each, tf.Tensor) and group_of(distribution).is_isolated]
-        with tf.control_dependencies([tf.identity(each) for each in dense[:1]]):
-            self._curvature().update(distribution, given, every_steps, self.factor_decay, damping, divisor)
+        self._curvature().update(distribution, given, every_steps, self.factor_decay, damping, divisor)
 
     def _microbatch_factors(self) -> MicrobatchFactors:
         return MicrobatchFactors(self._curvature(), self.factor_update_steps)

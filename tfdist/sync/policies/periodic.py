@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
@@ -10,7 +12,10 @@ from tfdist._compat.variables import optimizers_of
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.graph_state import distinct
+from tfdist.comm.tensors import host_variable
+from tfdist.compatibility import Feature
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
+from tfdist.step.features import optimizer_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
@@ -30,6 +35,7 @@ class PeriodicAveraging(WeightAveraging):
         may_use_devices = isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
         self._device_group = self._group.split_on_devices(hosts) if may_use_devices else None
         self._is_local = self._is_traced_local = self._was_synchronous = False
+        self._token = host_variable(0, tf.int64)
 
     @property
     def pending_steps(self) -> int | None:
@@ -64,11 +70,23 @@ class PeriodicAveraging(WeightAveraging):
 
     def _all_reduce(self, flat: tf.Tensor, ranks: Subgroup | ElasticSubgroup) -> tf.Tensor:
         if isinstance(ranks, ElasticSubgroup):
-            return ranks.all_reduce(flat)
+            return self._in_order(lambda: ranks.all_reduce(flat))
         if not self._runner.updater.is_partitioned:
-            return self._runner.exchange_dense([flat], ranks)[0]
+            return self._in_order(lambda: self._runner.exchange_dense([flat], ranks)[0])
         # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the new weights.
-        return tf.reshape(self._group.in_order(lambda name: ranks.all_reduce(flat, name)), flat.shape)
+        return tf.reshape(self._in_order(lambda: self._group.in_order(lambda name: ranks.all_reduce(flat, name))), flat.shape)
+
+    def _in_order(self, collective: Callable[[], tf.Tensor]) -> tf.Tensor:
+        """K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only through a variable."""
+        if not any(Feature.KFAC in optimizer_features(each) for each in optimizers_of(self._model)):
+            return collective()
+        with outside_xla(), tf.device("CPU:0"):
+            token = self._token.read_value()
+        with outside_xla(), tf.control_dependencies([token]):
+            result = collective()
+        with outside_xla(), tf.device("CPU:0"), tf.control_dependencies([result]):
+            self._token.assign_add(1)
+        return result
 
     def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
         """This rank's share of its host's samples. It is the step's barrier too: waiting here for a busy rank has no time-out."""
@@ -76,7 +94,7 @@ class PeriodicAveraging(WeightAveraging):
         with outside_xla(), tf.device("CPU:0"), distinct(number):
             own = tf.cast(1 if samples is None else samples, tf.int64)
             # With a variable in it, Horovod's operation is not folded into a constant.
-            counts = ranks.all_gather(tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}")
+            counts = self._in_order(lambda: ranks.all_gather(tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}"))
             return tf.cast(own / tf.maximum(tf.reduce_sum(counts[::2]), 1), tf.float32)
 
     def begin_steps(self, model: keras.Model) -> None:
