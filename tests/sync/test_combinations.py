@@ -5,13 +5,11 @@ import numpy as np
 import tensorflow as tf
 
 from tests.callbacks.snapshot import snapshot
-from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.sync.test_local_sgd import between_hosts, some_rows
 from tests.training import assert_equal_on_all_ranks, dense, init, mlp
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CheckpointAndResume
-from tfdist.errors import IncompatibleFeaturesError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 from tfdist.pipeline import PipelineModel
@@ -160,8 +158,6 @@ def test_each_process_has_a_pipeline():
     for sync, schedule, rows in ((BoundedStaleness(2), "1f1b", 53), (federated(proximal=0.5), "gpipe", 0)):
         found = train(sync, scaled, **pipelined(schedule=schedule), data=some_rows(rows), steps_per_execution=2, **XLA)
         assert distance(found, train(sync, data=some_rows(rows))) < 1e-5
-    with refused(IncompatibleFeaturesError, sync="LocalSGD", async_pipeline="stash"):
-        train(LocalSGD(2), **pipelined(schedule="stash"))
 
 
 @on_ranks(Layout(2, 2, "mpi"))

@@ -168,8 +168,8 @@ def test_bad_arguments():
         LocalSGD(1, outer_optimizer=used)
     with refused(InvalidArgumentError, sync="local"):
         tfdist.HierarchicalStrategy(sync="local")
-    with refused(IncompatibleFeaturesError, sync="DiLoCo", pipeline_over_ranks=2):
-        tfdist.HierarchicalStrategy(sync=DiLoCo(), pipelined=2)
+    with refused(IncompatibleFeaturesError, rank_clients=True, pipeline_over_ranks=2):
+        tfdist.HierarchicalStrategy(sync=tfdist.sync.FederatedAveraging(), pipelined=2)
     with refused(IncompatibleFeaturesError, rank_sync="DiLoCo", sharding="hosts"):
         tfdist.HierarchicalStrategy(sync=DiLoCo(), shard_optimizer="hosts")
     with refused(IncompatibleFeaturesError, sync="DiLoCo", global_sharding=True):

@@ -21,12 +21,16 @@ class BatchReader:
     """
 
     def __init__(self, owners: StageRanks | None) -> None:
-        self._owners, self.has_own_data = owners, False
+        self._owners = owners
+        self.has_own_data = self._joins = False
         self.ahead: tuple[object, list[object]] = None, []  # an iterator, with the batch that was taken from it
 
     def read(self, iterator: Iterator[object], strategy: tf.distribute.Strategy) -> tuple[list[Batch], bool]:
         """The batches of one execution, and whether the epoch ends with them."""
-        self.has_own_data = self._owners is not None and getattr(iterator, "_elements", None) == "replica batches"
+        if self._owners is not None:
+            elements = getattr(iterator, "_elements", None)
+            self._joins = elements == "replica batches"
+            self.has_own_data = self._joins or (elements == "whole batches" and strategy.extended.runner.sync.has_client_data)
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
@@ -39,7 +43,7 @@ class BatchReader:
 
     def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
         local, owners = strategy.experimental_local_results, self._owners
-        if owners is not None and self.has_own_data:
+        if owners is not None and self._joins:
             batch = join_batches(batch, owners, strategy.extended.group)
         if owners is not None and owners.place == 0 and not self.has_own_data and strategy.check_input != "off":
             # Only the batches of the first stages are trained on, each pipeline taking a shard.

@@ -50,7 +50,7 @@ class StageReplicas(DataParallelGroup):
             totals.update(zip(held, sums, strict=True))
         return list(totals.values())
 
-    def all_gather_stacked(self, array: np.ndarray) -> np.ndarray:
+    def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         rows = self._owners.peers.all_gather(tf.reshape(array, [-1]), "tfdist.stage.state") if array.size else array
         return np.array(rows).reshape(self.size, *array.shape)
 

@@ -35,9 +35,9 @@ class DataParallelGroup:
         """Sums tensors between local steps; compressed if a state holds the residuals."""
         return self._group.all_reduce([[tensor] for tensor in tensors], state)
 
-    def all_gather_stacked(self, array: np.ndarray) -> np.ndarray:
+    def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         """The arrays of the group's ranks, stacked."""
-        return self._group.all_gather_stacked(array)
+        return self._group.all_gather_stacked(array, purpose)
 
     def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
         """Gives all groups that hold a variable the same update of it: each has rounded or compressed its own."""

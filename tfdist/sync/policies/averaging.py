@@ -167,7 +167,7 @@ class WeightAveraging(LocalStepPolicy):
         super()._restore(model, saved)
         self._begin_round(model)
         if self.steps:
-            self._start = [tf.constant(saved[f"round{i}"]) if tf.size(own) else own for i, own in enumerate(self._start)]
+            self._start = [restored(own, saved[f"round{i}"]) for i, own in enumerate(self._start)]
             self._localize_weights()
         for index, slot in enumerate(self.variables()):
             if slot.shape.num_elements():  # else it is of another stage
@@ -201,6 +201,11 @@ class OuterOptimizer:
         for each in nested(self._optimizer):
             without_strategy(functools.partial(build, each, self._variables))
         return optimizer_state(self._optimizer)
+
+
+def restored(own: tf.Tensor, saved: np.ndarray) -> tf.Tensor:
+    """The saved value, unless this rank has only a placeholder for it."""
+    return tf.constant(saved) if own.shape.num_elements() else own
 
 
 def optimizer_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:

@@ -24,7 +24,7 @@ from tfdist.state.store import assign, Snapshot
 from tfdist.state.training_state import training_variables
 from tfdist.step.runner import StepRunner
 from tfdist.sync.federated_averaging import FederatedAveraging
-from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, WeightAveraging, without_strategy
+from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, restored, WeightAveraging, without_strategy
 from tfdist.sync.policies.base import statistics_of
 from tfdist.sync.policies.clients import ClientInput
 from tfdist.sync.policies.server_ema import check_ema, update_ema
@@ -76,7 +76,7 @@ class FederatedRounds(WeightAveraging):
 
     def _share_clients(self) -> None:
         """Notes the ranks of the next round while all agree on them; a joining worker takes part from its second round on."""
-        self._input.rank, self._input.size = None if self._runner.recovery.is_joining else self._group.rank, self._group.size
+        self._input.rank, self._input.size = None if self._runner.recovery.is_joining else self._peers.rank, self._peers.size
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
@@ -165,6 +165,7 @@ class FederatedRounds(WeightAveraging):
     def end_steps(self) -> None:
         super().end_steps()
         if self._client_ends and self.steps == self._client_ends[0]:
+            self._drain()
             self._client_ends.pop(0)
             samples, self._finished_samples = self.samples - self._finished_samples, self.samples
             if samples:
@@ -184,13 +185,14 @@ class FederatedRounds(WeightAveraging):
         if self._taken is not None:
             self._retrain_lost_clients(self._taken)
         if seeds := self._seeds():  # ranks take different numbers of steps, and a checkpoint has one state for all
-            states = self._group.all_gather_stacked(np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose())
+            states = self._peers.all_gather_stacked(np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose())
             for seed, state in zip(seeds, states.max(0), strict=True):
                 assign(seed, state)
         super()._reduce_round()
 
     def _seeds(self) -> list[tf.Variable]:
-        return [unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"]
+        seeds = [unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"]
+        return [seed for seed in seeds if self._peers.held(seed) is seed]
 
     def _round_variables(self) -> list[tf.Variable]:
         return [*super()._round_variables(), *self._moving_averages(), *self._seeds()]
@@ -206,7 +208,7 @@ class FederatedRounds(WeightAveraging):
         return [tf.convert_to_tensor(gradient) + pull for gradient, pull in zip(gradients, pulls, strict=True)]
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        saved, gather = {**super().state_dict(model), "rounds": np.array(self._round)}, self._group.all_gather_stacked
+        saved, gather = {**super().state_dict(model), "rounds": np.array(self._round)}, self._peers.all_gather_stacked
         if self.steps:
             saved["clients"] = gather(np.array([self._input.checksum(), self._finished_samples], np.int64))
             saved |= {f"total{i}": gather(total.numpy()) for i, total in enumerate(self._totals) if saved["clients"][:, 1].any()}
@@ -220,15 +222,15 @@ class FederatedRounds(WeightAveraging):
         if "clients" not in saved:
             super()._restore(model, saved)
             return
-        rank, rows = self._group.rank, saved["clients"]
+        rank, rows = self._peers.rank, saved["clients"]
         if not self._is_in_round:
-            differs = len(rows) != self._group.size or rows[rank, 0] != self._input.checksum()
+            differs = len(rows) != self._peers.size or rows[rank, 0] != self._input.checksum()
             self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
             self._client_state = [] if self.repeats_round else self._runner.state.snapshot(training_variables(model))
         for index, weight in enumerate([*map(unwrap, model.trainable_weights), *statistics_of(model)]):
-            assign(weight, saved[f"round{index}"])
+            assign(held := self._peers.held(weight), restored(held, saved[f"round{index}"]))
         super()._restore(model, {**saved, "round": saved["round"][:0]})  # without any rank's own state
-        self._averages = [tf.constant(saved[f"average{i}"]) for i in range(len(self._averages)) if f"average{i}" in saved]
+        self._averages = [restored(own, saved[f"average{i}"]) for i, own in enumerate(self._averages) if f"average{i}" in saved]
         self._reset_client()
         if self._is_in_round and not self.repeats_round:
             self._runner.state.restore(self._client_state)
@@ -236,14 +238,14 @@ class FederatedRounds(WeightAveraging):
             self._client_state, self._finished_samples = [], int(rows[rank, 1])
             self._client_ends = [end for end in self._client_ends if end > self.steps]
             if self._finished_samples:
-                self._totals = [tf.constant(saved[f"total{i}"][rank]) for i in range(len(self._totals))]
+                self._totals = [restored(own, saved[f"total{i}"][rank]) for i, own in enumerate(self._totals)]
 
     def _begin_round(self, model: keras.Model) -> None:
         super()._begin_round(model)
         trained = self._weights
         self._weights = [*trained, *statistics_of(model)]
-        self._start = [tf.identity(first_copy(weight)) for weight in self._weights]
-        self._averages = [tf.identity(first_copy(average)) for average in self._moving_averages()]
+        self._start = [tf.identity(first_copy(weight)) for weight in self._held]
+        self._averages = [tf.identity(first_copy(self._peers.held(average))) for average in self._moving_averages()]
         if model.optimizer not in self._initial_slots:
             slots = OuterOptimizer(model.optimizer, self._start[: len(trained)]).state()
             self._initial_slots[model.optimizer] = [tf.identity(slot) for slot in slots]
@@ -254,12 +256,13 @@ class FederatedRounds(WeightAveraging):
                 self._anchors[id(weight)].assign(value)
 
     def _reset_client(self) -> None:
-        for weight, value in zip(self._weights, self._start, strict=True):
+        for weight, value in zip(self._held, self._start, strict=True):
             assign(weight, value)
         for slot, value in zip(optimizer_state(self._model.optimizer), self._initial_slots[self._model.optimizer], strict=True):
-            assign(slot, value)
+            if value.shape.num_elements():  # else it is of another stage
+                assign(slot, value)
         for average, value in zip(self._moving_averages(), self._averages, strict=False):
-            assign(average, value)
+            assign(self._peers.held(average), value)
 
     def _purpose(self) -> str:
         return f"end round {self._round + 1}"
@@ -269,4 +272,4 @@ class FederatedRounds(WeightAveraging):
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         super()._apply(totals)
-        update_ema(self._model)
+        update_ema(self._model, self._peers)

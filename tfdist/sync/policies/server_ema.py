@@ -10,6 +10,7 @@ from tfdist._compat.optimizers.slots import index_of
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError
 from tfdist.state.store import assign
+from tfdist.step.data_parallel import DataParallelGroup
 
 
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
@@ -22,12 +23,12 @@ def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
             )
 
 
-def update_ema(model: keras.Model) -> None:
+def update_ema(model: keras.Model, peers: DataParallelGroup) -> None:
     """Moves the averages toward the weights, as one step of Keras does."""
     for optimizer in nested(model.optimizer):
         if averages := vars(optimizer).get("_model_variables_moving_average"):
             found = [(averages[index_of(optimizer, weight)], weight) for weight in model.trainable_weights]
-            pairs = [(unwrap(average), unwrap(weight)) for average, weight in found if average is not None]
+            pairs = [(peers.held(unwrap(average)), peers.held(unwrap(weight))) for average, weight in found if average is not None]
             # Keras 3 starts them at zero, and knows their first update by the step count, which each client resets.
             is_first = KERAS_3 and not any(tf.math.count_nonzero(first_copy(average)) for average, _ in pairs)
             momentum = 0.0 if is_first else optimizer.ema_momentum
