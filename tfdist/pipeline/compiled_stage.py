@@ -10,6 +10,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights
+from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
 
 # Operations on a weight that are cheaper to repeat than to save.
@@ -34,7 +35,7 @@ class CompiledStage:
         self._run, self._factors, self.calls = run, factors, LayerCalls()
         self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
-        others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
+        others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables if not is_sharded(variable)]
         self.statistics = [variable for variable in others if variable.dtype.is_floating]
         self._model, self._wants_input_gradients, self._recompute = model, stage > 0, recompute
         self._input_specs, self._output_specs = ([cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives))
@@ -131,7 +132,7 @@ class CompiledStage:
     def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}
         for variable, local in zip(self._model.trainable_variables, self.variables, strict=True):
-            handle = captured.get(id(local.handle))
+            handle = captured.get(id(local._handle if is_sharded(variable) else local.handle))  # `handle` would gather it
             if handle is not None and handle.consumers():
                 raise UnsupportedError(
                     "A layer of a pipeline must read its weights through its own attributes, since each pass substitutes them.",

@@ -51,7 +51,8 @@ class Passes:
         with self.after_last(k):
             minibatch, saved = stages.forward(k, minibatch, weights)
         self._done[self._busy(k)] = [tensor.op for tensor in minibatch["tensors"].values()]
-        self._state["saved"][k].append({"saved": saved, "weights": list(stashed_weights)})
+        stashed = list(map(stages.weights.stash, stages.variables[k], stashed_weights))
+        self._state["saved"][k].append({"saved": saved, "weights": stashed})
         if stages.factors is not None:
             self._state["saved"][k][-1]["samples"] = count_samples([minibatch["targets"], minibatch["tensors"]])
         if k + 1 == len(stages):
@@ -67,9 +68,10 @@ class Passes:
     def backward(self, k: int, weights: Sequence[tf.Tensor]) -> None:
         """Runs the oldest minibatch backward through stage k, and adds up the gradients of its variables."""
         stages, entry = self._stages, self._state["saved"][k].pop(0)
+        stashed = list(map(stages.weights.unstash, stages.variables[k], entry["weights"]))
         back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.neighbors.receive_backward()
         with self.after_last(k):
-            back, gradients, calls = stages.backward(k, back, entry["saved"], entry["weights"] or weights)
+            back, gradients, calls = stages.backward(k, back, entry["saved"], stashed or weights)
         self._done[self._busy(k)] = [gradient.op for gradient in gradients if gradient is not None]
         if k - 1 in stages.own:
             self._state["back"][k - 1].append(back)

@@ -289,7 +289,8 @@ class PipelineModel(keras.Model):
             level = tf.get_logger().level
             tf.get_logger().setLevel(logging.ERROR)  # it warns that a strategy is slow outside of a `tf.function`; this runs once
             try:
-                self.distribute_strategy.run(self._create_runner, args=(batch,))
+                with runner_of(self.distribute_strategy).weights.in_stages(self, False):
+                    self.distribute_strategy.run(self._create_runner, args=(batch,))
             finally:
                 tf.get_logger().setLevel(level)
         return self._hidden.runner

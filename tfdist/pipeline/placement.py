@@ -8,12 +8,14 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.cut import Cut, cut
 from tfdist.pipeline.layers.cloning import move
 from tfdist.pipeline.layers.copying import copy_on_devices
 from tfdist.pipeline.layers.graph import graph_of
 from tfdist.pipeline.stage_ranks import StageRanks
+from tfdist.step.runner import runner_of
 
 
 def place_stages(
@@ -23,6 +25,9 @@ def place_stages(
 
     The copy keeps its nested models, so that saved weights do not depend on the cut.
     """
+    weights = runner_of(tf.distribute.get_strategy()).weights
+    check_compatible(weights.features, {Feature.LOCAL_PIPELINE: owners is None})
+    check_compatible(weights.features, {Feature.SEVERAL_DEVICES: len(set(devices)) > 1})
     if len(starts) != len(devices):
         message = "All ranks of a pipeline need the same number of devices."
         raise InvalidArgumentError(message, stages_of_rank_0=len(starts), stages=len(devices))
@@ -30,7 +35,8 @@ def place_stages(
     sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
     # The stages of other ranks stay off this rank's devices, and so at first does a layer that spans devices.
     own = range(len(devices)) if owners is None else owners.stages(len(devices))
-    homes = [device if k in own else "CPU:0" for k, device in enumerate(devices) for _ in range(sizes[k])]
+    is_sharded = Feature.WEIGHT_SHARDING in weights.features  # then large variables are empty, and cannot be moved
+    homes = [device if k in own or is_sharded else "CPU:0" for k, device in enumerate(devices) for _ in range(sizes[k])]
     device_of: dict[str, str] = {}
     for call, home in zip(calls, homes, strict=True):
         if device_of.setdefault(call.outer, home) != home:
@@ -48,4 +54,5 @@ def place_stages(
                 message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or pass `balance` as a list."
                 raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers])
         owners.assign([part.model.variables for part in found.parts])
+        weights.on_pipeline_created(model, copied)
     return copied, found, sizes

@@ -60,9 +60,11 @@ class Stages:
         updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
         self.factors = None if factors is None else StageFactors(factors, self._runner, self.variables, seen, updates)
         self._like: object = None
+        self.weights = self._runner.weights
         self._has_own_data: bool = model._hidden.reader.has_own_data
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
+        jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit  # which compiles the passes once it has added gathers
         with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback)
         return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda run: run(), factors)
 
@@ -181,7 +183,8 @@ class Stages:
 
     def run(self, fn: Callable[[], _Result]) -> _Result:
         """Runs a function as a step of the model's strategy, if it has one."""
-        return self._strategy.run(fn) if self._model.has_strategy else fn()
+        with self.weights.in_stages(self._model, self._model._hidden.jit):
+            return self._strategy.run(fn) if self._model.has_strategy else fn()
 
     def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False, name: str = "microbatches") -> None:
         """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
