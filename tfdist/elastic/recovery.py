@@ -95,6 +95,7 @@ class ElasticRecovery(ScriptProgress):
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
         variables = functools.partial(training_variables_of, model)
+        step = self._runner.weights.replayable(step, model if trains else None)
         if not trains:
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=False))
         self._residuals.track(model)
@@ -234,7 +235,7 @@ class ElasticRecovery(ScriptProgress):
             self._state.redistribute_metrics()
         self._departures.record()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
-        if self._retrier.is_aligned or Feature.SHARDING not in self._runner.features:
+        if self._retrier.is_aligned or not {Feature.SHARDING, Feature.WEIGHT_SHARDING} & self._runner.features.keys():
             self._end_if_too_few()
 
     def _end_if_too_few(self) -> None:
@@ -261,6 +262,7 @@ class ElasticRecovery(ScriptProgress):
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
+        self._runner.weights.admit(callback.model)
         self._residuals.admit(callback.model, is_joining=self._awaits_state)
         with self._runner.sync.sharing_state():
             variables = callback.variables()
