@@ -139,8 +139,7 @@ class CheckpointAndResume(ControlCallback):
             self._saved_step = self._resumed.position.step
             return
         is_due = self.every_steps is not None and batch - self._saved_step >= self.every_steps
-        is_last = batch + 1 >= (self.params.get("steps") or math.inf)
-        if is_due and not is_last and self._can_save(batch):
+        if is_due and self._can_save(batch):
             self._save(running_fit().epochs.position_within_epoch(self._epoch, batch))
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -207,7 +206,7 @@ class CheckpointAndResume(ControlCallback):
         """Whether all ranks take this step, and have no accumulated gradients."""
         pending = batches_of_update(self.model.optimizer)[0]
         if not self._common_steps:
-            return not pending
+            return not pending and step + 1 < (self.params.get("steps") or math.inf)  # the epoch's own checkpoint follows
         if step < self._common_steps:
             return not int(self._runner().group.barrier(lambda: "count accumulated batches", pending))
         if step >= self._common_steps + (self.every_steps or 0) and not self._has_skipped:

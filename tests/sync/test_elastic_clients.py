@@ -5,6 +5,7 @@ import os
 import pathlib
 import signal
 import time
+from unittest import mock
 
 import keras
 import numpy as np
@@ -14,7 +15,7 @@ import tfdist
 from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
-from tests.sync.test_combinations import between_hosts, distance, federated, pipelined, sgd, train
+from tests.sync.test_combinations import distance, federated, pipelined, sgd, train
 from tests.sync.test_federated_averaging import averaging, BATCH, clients, datasets, ENDS, linear_model, of_keras_3, RATE, rule
 from tests.sync.test_local_sgd import some_rows
 from tfdist.callbacks import CheckpointAndResume
@@ -79,6 +80,6 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
 
     whole = train(federated(), optimizer, options={"elastic": True})
     options = {"pipelined": True, "elastic": True, "compression": "fp16"}
-    with between_hosts():
+    with mock.patch("tfdist.comm.backends.control_plane.socket", gethostname=lambda: f"host{this_rank()}"):
         found = train(federated(), optimizer, pipelined()["build"], callbacks=[KillRank1(0, 1)], options=options, jit_compile=True)
     assert distance(found, whole) < 1e-3

@@ -100,7 +100,9 @@ class JoinCallback(keras.callbacks.Callback):
             self._received, self._values = {}, []
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._stage = "epoch is over" if batch + 1 >= (self.params.get("steps") or math.inf) else "between steps"
+        # A federated round is not over when this rank's data is.
+        steps = None if runner_of(self.model.distribute_strategy).sync.has_client_data else self.params.get("steps")
+        self._stage = "epoch is over" if batch + 1 >= (steps or math.inf) else "between steps"
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._stage = "epoch is over"

@@ -16,7 +16,7 @@ from tfdist.step.data_parallel import DataParallelGroup
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses to overwrite weights within a round."""
     for each in nested(optimizer):
-        if getattr(each, "use_ema", False) and (frequency := each.ema_overwrite_frequency):
+        if getattr(each, "use_ema", False) and (frequency := getattr(each, "ema_overwrite_frequency", None)):
             raise UnsupportedError(
                 "FederatedAveraging averages over rounds, but `ema_overwrite_frequency` counts a client's steps: omit it.",
                 ema_overwrite_frequency=frequency,
