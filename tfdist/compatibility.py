@@ -22,8 +22,6 @@ class Feature(enum.Enum):
     DGC = "`DGC`"
     EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
-    EMA = "`use_ema`"
-    FEDERATED = "`FederatedAveraging`"
     FP16 = '`compression="fp16"`'
     GLOBAL_CLIPPING = "clipping by the global norm"
     GLOBAL_SHARDING = "`shard_optimizer=True`"
@@ -33,7 +31,6 @@ class Feature(enum.Enum):
     LOCAL_PIPELINE = "a pipeline within a process"
     LOCAL_WEIGHTS = "`LocalSGD`, `DiLoCo` or `FederatedAveraging`"
     LOSS_SCALING = "loss scaling"
-    MID_EPOCH_CHECKPOINTS = "`CheckpointAndResume(every_steps=)`"
     NATIVE_ALL_REDUCE = '`algorithm="engine"`'
     ORDERED_BACKEND = "the MPI or TCP backend"
     PER_RANK_DATA = "a dataset with `AutoShardPolicy.FILE` or `OFF`"

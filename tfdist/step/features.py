@@ -19,7 +19,6 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
     in_use = {
         Feature.ACCUMULATION: accumulates(optimizer),
         Feature.DGC: sparsifies(optimizer),
-        Feature.EMA: any(getattr(each, "use_ema", False) for each in all_nested),
         Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
         Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),
         Feature.LOSS_SCALING: scales_loss(optimizer),

@@ -39,6 +39,7 @@ from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library
 from tfdist.strategy.preflight import versions
 from tfdist.sync.base import Sync
+from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.registry import policy_for
 from tfdist.sync.policies.stage_state import StageState
 
@@ -136,7 +137,7 @@ def assemble(options: Options) -> Assembly:
         sync is not None
         and topology.size == max(options.pipelined, 1)
         and not backend.is_elastic
-        and Feature.FEDERATED not in sync.features
+        and not isinstance(sync, FederatedAveraging)
     ):
         notice(
             _log, "There is only one %s: sync=%s does nothing.", "pipeline" if topology.size > 1 else "process", type(sync).__name__

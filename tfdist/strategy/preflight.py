@@ -120,8 +120,6 @@ class Preflight:
             features[Feature.FP16] = self._settings["compression"] == "fp16"
         if not is_running():  # a model's own `fit` is a custom training loop, whose steps are never local or repeated
             features |= {Feature.ELASTIC: None, Feature.STALE_GRADIENTS: None}
-        if not (trains and is_running()):
-            features[Feature.FEDERATED] = None
         check_compatible(features)
 
     def _are_optimizers_alike(self, call: Call) -> bool:
