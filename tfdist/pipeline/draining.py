@@ -1,4 +1,4 @@
-"""What callbacks need to save and restore a `PipelineModel` within an epoch; with any other model, these do nothing."""
+"""Starts, drains and restores a `PipelineModel` within an epoch; what callbacks call does nothing with any other model."""
 
 from __future__ import annotations
 
@@ -7,6 +7,17 @@ from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras
 from tfdist.step.runner import runner_of
+
+
+def begin_steps(model: keras.Model, iterator: Iterator[object]) -> None:
+    """Prepares a pipeline for batches of an iterator; a new one starts an epoch."""
+    hidden, is_new = model._hidden, iterator is not model._hidden.iterator
+    if is_new:
+        hidden.runner.begin()
+    if hidden.owners is not None:
+        begin = hidden.owners.begin_epoch if is_new else hidden.owners.continue_epoch
+        begin(model, (part.model.variables for part in hidden.cut.parts))
+    hidden.iterator = iterator
 
 
 def drain(model: keras.Model) -> None:

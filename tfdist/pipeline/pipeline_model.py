@@ -24,7 +24,7 @@ from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import cuts_nested_models, stage_starts
-from tfdist.pipeline.draining import discard, drain
+from tfdist.pipeline.draining import begin_steps, discard, drain
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
@@ -255,14 +255,8 @@ class PipelineModel(keras.Model):
         batches, is_last = self._hidden.reader.read(iterator, self.distribute_strategy)
         if had_own_data != self._hidden.reader.has_own_data:  # the traced step shards its batches, or does not
             self._hidden.runner = None
-        runner, owners = self._get_runner(batches[0]), self._hidden.owners
-        if iterator is not self._hidden.iterator:
-            runner.begin()
-            if owners is not None:
-                owners.begin_epoch(self, [part.model.variables for part in self._hidden.cut.parts])
-        elif owners is not None:
-            owners.continue_epoch(self, (part.model.variables for part in self._hidden.cut.parts))
-        self._hidden.iterator = iterator
+        runner = self._get_runner(batches[0])
+        begin_steps(self, iterator)
         runner.train(batches)
         if is_last:
             self.tfdist_end_epoch()

@@ -135,7 +135,7 @@ class StageRanks(PartitionedUpdater):
         for index, variable in enumerate(variables):
             variable.tfdist_updaters = tuple(ranks[found[index]] for ranks, found in zip(groups, owners, strict=True))
 
-    def begin_epoch(self, model: keras.Model, stages: Sequence[Sequence[tf.Variable]]) -> None:
+    def begin_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
         """Discards the messages of earlier epochs, and releases other ranks' stages."""
         self.epoch, self._weights = self.epoch + 1, {}
         self.continue_epoch(model, stages)
@@ -173,7 +173,8 @@ class StageRanks(PartitionedUpdater):
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
         is_local = self._runner.sync.has_local_state  # then optimizer state differs by pipeline, also between epochs
         for held, variable in self._held(optimizer) if self._weights or is_local else ():
-            ranks = variable.tfdist_holders if id(held) in self._weights else variable.tfdist_updaters
+            is_loading = not self._weights and id(variable) not in self._trained  # K-FAC has yet to change the updaters
+            ranks = variable.tfdist_holders if id(held) in self._weights or is_loading else variable.tfdist_updaters
             if self._rank not in ranks and held.shape.rank:
                 with tf.device(first_copy(held).device):
                     fill(first_copy(held), tf.zeros([0, *held.shape[1:]], held.dtype))
