@@ -1,7 +1,9 @@
 """Local steps in an elastic job, where a rank is lost and a worker joins."""
 
+import itertools
 import os
 import signal
+import time
 from unittest import mock
 
 import keras
@@ -9,12 +11,15 @@ import numpy as np
 import pytest
 
 import tfdist
+from tests.callbacks.snapshot import snapshot
 from tests.elastic.test_features import Churn, distribute, JOB
 from tests.elastic.test_fit import Slow, some_rows
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
+from tests.step.feature_sets import before_batch
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.elastic.retry import Retrier
 from tfdist.state.placement import placement_of
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
@@ -151,8 +156,8 @@ def gradient(rows):
     return x[rows].T @ y[rows] / len(rows)
 
 
-def train_with_churn(sync, atol, callbacks=(), jit=False, **options):
-    """Gradients do not depend on the weights, so `atol` bounds what the failure costs."""
+def train_with_churn(sync, callbacks=(), jit=False, **options):
+    """Gradients do not depend on the weights, so they can be told from the steps."""
     strategy, churn = distribute(sync=sync, **options), MidRoundChurn()
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
     optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05, 0.5))
@@ -160,14 +165,18 @@ def train_with_churn(sync, atol, callbacks=(), jit=False, **options):
     with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
         model.fit(*some_rows(96), 12, 4, 0, [churn, *callbacks], shuffle=False)
     assert_equal_on_all_ranks(strategy, [each.numpy() for each in optimizer.variables])
-    expected = sum(-0.1 * (1 - 0.5 ** (32 - step)) * gradient(BATCHES[step % 8]) for step in range(32))
-    np.testing.assert_allclose(model.get_weights()[0], expected, atol=atol)
     return strategy, churn
+
+
+def assert_little_is_lost(model):
+    expected = sum(-0.1 * (1 - 0.5 ** (32 - step)) * gradient(BATCHES[step % 8]) for step in range(32))
+    np.testing.assert_allclose(model.get_weights()[0], expected, atol=0.1)
 
 
 def check_hosts(callbacks=(), **options):
     sync, callbacks = LocalSGD(4, scope="hosts"), [*callbacks, CheckpointAndResume("saved", every_steps=3)]
-    strategy, churn = train_with_churn(sync, 0.1, callbacks, most=4, per_host=2, **options)
+    strategy, churn = train_with_churn(sync, callbacks, most=4, per_host=2, **options)
+    assert_little_is_lost(churn.model)
     rows = BATCHES[:, :4] if strategy.rank == 0 else BATCHES[:, 4:]
     for step in range(1, 8):
         np.testing.assert_allclose(churn.applied(step), gradient(rows[step]), atol=1e-5)
@@ -192,25 +201,90 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
 @on_ranks(JOB)
 def test_fragments_stream_again():
     sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
-    _, churn = train_with_churn(sync, 0.1, [CheckpointAndResume("saved", every_steps=3)], compression="int8")
+    _, churn = train_with_churn(sync, [CheckpointAndResume("saved", every_steps=3)], compression="int8")
+    assert_little_is_lost(churn.model)
     assert churn.sizes[-20] == 3, "the worker has not joined within the epoch"
     sent = churn.after[1]  # after two steps; its mean is applied after four
     mean = churn.model.distribute_strategy.extended.group.all_gather_stacked(sent).mean(0)
     np.testing.assert_allclose(churn.before[4], mean + churn.after[3] - sent, atol=1e-3)
 
 
-def check_stale(**options):
-    _, churn = train_with_churn(BoundedStaleness(1), 0.2, **options)
+def stale_rule(arrived, reconfigured_at):
+    """Two survivors train alone in the third epoch; `arrived` says which of them still get the sum of its first step."""
+
+    def steps(kernel, velocity, batches):
+        for late in [0, *map(gradient, batches[:-1])]:  # the last is in flight, and dropped
+            velocity = 0.5 * velocity - 0.05 * late
+            kernel = kernel + velocity
+        return kernel, velocity
+
+    joined, ends = steps(0, 0, [*BATCHES, *BATCHES]), []
+    for place, has_arrived in zip((0, -1), arrived, strict=True):
+        own = [np.split(rows, 3 if step < reconfigured_at else 2)[place] for step, rows in enumerate(BATCHES)]
+        ends.append(steps(*joined, [BATCHES[0] if has_arrived else own[0], *own[1:]]))
+    return steps((ends[0][0] + ends[1][0]) / 2, ends[0][1], BATCHES)[0]
+
+
+def check_stale(reconfigured_at=8, **options):
+    _, churn = train_with_churn(BoundedStaleness(1), **options)
+    possible = [stale_rule(arrived, reconfigured_at) for arrived in itertools.product([False, True], repeat=2)]
+    assert min(np.abs(churn.after[-1] - kernel).max() for kernel in possible) < 1e-5
     for step in range(1, 8):
         np.testing.assert_allclose(churn.applied(step), gradient(BATCHES[step - 1]), atol=1e-5)
 
 
 @on_ranks(JOB)
 def test_stale_gradients_are_those_of_all_ranks_again():
-    check_stale(jit=True, callbacks=[CheckpointAndResume("saved", every_steps=3)])
+    check_stale(reconfigured_at=3, jit=True, callbacks=[CheckpointAndResume("saved", every_steps=3)])
 
 
 @on_ranks(JOB)
 def test_stale_gradients_under_horovod():
     pytest.importorskip("horovod")
     check_stale(communicator="horovod")
+
+
+@on_ranks(Layout(4, 1, "tensorflow"), timeout_s=70)
+def test_a_rank_misses_the_end_of_any_operation():
+    """Every seventh fails on one rank after the others have committed it: checks, rounds, repairs and parts of checkpoints."""
+    run, numbers = Retrier._run, itertools.count(1)
+
+    def run_and_miss(self, operation):
+        number = next(numbers)
+
+        def miss():
+            setattr(operation, name, plain)
+            plain()
+            time.sleep(0.05)
+            self._members.mesh.mark_broken()
+            raise ConnectionError("The last message is missing.")
+
+        if is_training and number % 7 == 0 and number % 4 == this_rank():
+            name = "_step" if hasattr(operation, "_step") else "run"
+            plain = getattr(operation, name)
+            setattr(operation, name, miss)
+        return run(self, operation)
+
+    is_training, Retrier._run = [], run_and_miss
+    epochs = keras.callbacks.LambdaCallback(
+        on_epoch_begin=lambda epoch, _: is_training.append(1) if epoch < 5 else is_training.clear()
+    )
+    hosts, best = LocalSGD(4, scope="hosts", fragments=2), np.linalg.lstsq(*some_rows(96), rcond=None)[0]
+    for sync, options in ((BoundedStaleness(1), {}), (hosts, {"shard_optimizer": "hosts"})):
+        strategy = distribute(most=4, per_host=2, sync=sync, elastic=True, **options)
+        saving = CheckpointAndResume(type(sync).__name__, every_steps=5)
+        model = train(strategy, 6, [epochs, saving], momentum=0.1)
+        assert strategy.extended.runner.recovery.counters()["regroup_s"] > 0
+        assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(each.numpy() for each in model.optimizer.variables)])
+        np.testing.assert_allclose(model.get_weights()[0], best, atol=0.05)
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
+def test_a_checkpoint_between_a_loss_and_the_end_of_the_round_resumes():
+    strategy = distribute(per_host=2, sync=LocalSGD(8, scope="hosts"), elastic=True, shard_optimizer="hosts")
+    die = before_batch(0, 2, lambda: this_rank() == 0 and os.kill(os.getpid(), signal.SIGKILL))
+    saving = [CheckpointAndResume("whole", every_steps=4), snapshot("whole", "part", after_steps=6)]
+    whole = train(strategy, 2, [die, *saving], momentum=0.5)
+    resumed = train(strategy, 2, [CheckpointAndResume("part", every_steps=4)], momentum=0.5)
+    assert_equal_on_all_ranks(strategy, resumed.get_weights())
+    np.testing.assert_allclose(resumed.get_weights()[0], whole.get_weights()[0], atol=0.05)
