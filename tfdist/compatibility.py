@@ -22,6 +22,7 @@ class Feature(enum.Enum):
     DGC = "`DGC`"
     EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
+    FEDERATED = "`FederatedAveraging`"
     FP16 = '`compression="fp16"`'
     GLOBAL_CLIPPING = "clipping by the global norm"
     GLOBAL_SHARDING = "`shard_optimizer=True`"
@@ -90,6 +91,8 @@ CONFLICTS = (
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
+    _conflict("STALE_GRADIENTS KFAC", "ranks would wait for each other to sum K-FAC's factors; use `LocalSGD`"),
+    _conflict("FEDERATED KFAC", "K-FAC's factors are optimizer state, which is discarded after each client"),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
     _conflict("RANK_CLIENTS PIPELINE_OVER_RANKS", "each rank is a client, whose samples must not leave it"),

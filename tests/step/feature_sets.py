@@ -93,6 +93,7 @@ class FeatureSet(NamedTuple):
             "CUSTOM_STEP": self.custom_step,
             "EAGER": self.eager,
             "ELASTIC": self.elastic,
+            "FEDERATED": self.sync == "proximal",
             "FP16": self.compression == "fp16",
             "GLOBAL_CLIPPING": self.clips,
             "GLOBAL_SHARDING": self.sharding == "optimizer",

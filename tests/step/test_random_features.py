@@ -114,3 +114,8 @@ def test_random_sets_of_features(tmp_path):
 def test_chosen_sets(features, tmp_path):
     results = dict(run([features, features.oracle], tmp_path))
     assert verdict(features, results[features], results[features.oracle]) == "equal"
+
+
+def test_kfac_is_refused_where_its_factors_are_not_shared(tmp_path):
+    sets = [FeatureSet(2, "mpi", sync=sync, optimizer="KFAC") for sync in ("stale", "proximal")]
+    assert [verdict(features, results, None) for features, results in run(sets, tmp_path)] == ["refused"] * 2

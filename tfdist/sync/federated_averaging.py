@@ -84,6 +84,7 @@ class FederatedAveraging(Sync):
     def features(self) -> Features:
         return {
             **super().features,
+            Feature.FEDERATED: True,
             Feature.RANK_CLIENTS: self.clients is None,
             Feature.STATEFUL_SYNC: None,
         }
