@@ -1,14 +1,17 @@
 """Pipelines whose stages are ranks."""
 
 import pathlib
+import warnings
 
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.pipeline.test_hybrid import with_statistics
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
 from tests.references import once
 from tests.training import some_data
@@ -16,6 +19,7 @@ from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
+from tfdist.pipeline.own_batches import join_batches
 
 ONE_PIPELINE = Layout(4, 1, "mpi")
 
@@ -201,3 +205,60 @@ def test_what_cannot_go_over_ranks_is_refused():
 def test_horovod_is_refused_for_lack_of_point_to_point_messages():
     with refused(IncompatibleFeaturesError, horovod=True, pipeline_over_ranks=2):
         tfdist.HierarchicalStrategy(pipelined=2)
+
+
+def by_policy(dataset, policy):
+    """The rows of `some_data` that a dataset of batches of indices names."""
+    options, data = tf.data.Options(), some_data(48)
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy[policy]
+    return dataset.map(lambda rows: tuple(tf.gather(each, rows) for each in data)).with_options(options)
+
+
+def assert_trains_on(batches, model, dataset):
+    def plain():
+        rows = tf.data.Dataset.from_generator(lambda: batches, output_signature=tf.TensorSpec([None], tf.int32))
+        return weights_and_logs(compiled(chain(), keras.optimizers.SGD(0.1)), [by_policy(rows, "AUTO")], batch_size=None)
+
+    warnings.filterwarnings("ignore", "Your input ran out of data")
+    weights, logs = once(f"rows {batches}", plain)
+    model.model.set_weights(chain().get_weights())
+    found = fit(model, [dataset], batch_size=None)
+    assert_close(model.model.get_weights(), weights)
+    assert_close([found[name] for name in logs], logs.values(), 1e-4)
+
+
+@on_ranks(Layout(4, 1, "mpi"))
+def test_each_pipeline_reads_its_own_data():
+    """The second pipeline has one sample for two micro-batches, and then none. `LocalSGD(1)` is synchronous SGD."""
+    for sync, schedule in ((None, "gpipe"), (tfdist.sync.LocalSGD(1), "1f1b")):
+        strategy = tfdist.HierarchicalStrategy(pipelined=2, sync=sync)
+        with strategy.scope():
+            model = compiled(PipelineModel(chain(), None, schedule, 2, "parameters"), keras.optimizers.SGD(0.1))
+        for name, rows in (("a", range(11)), ("b", range(20, 25))) if strategy.is_chief else ():
+            np.savetxt(name, rows, "%d")
+        lines = tf.data.Dataset.from_tensor_slices(["a", "b"]).flat_map(tf.data.TextLineDataset)
+        files = by_policy(lines.map(lambda line: tf.strings.to_number(line, tf.int32)).batch(8), "FILE")
+        assert_trains_on([[0, 1, 2, 3, 20, 21, 22, 23], [4, 5, 6, 7, 24], [8, 9, 10]], model, files)
+        if sync is None:
+            batches, rows = [list(range(8)), list(range(8, 12))], tf.data.Dataset.range(12)
+            assert_trains_on(batches, model, by_policy(rows.shard(4, strategy.rank).batch(2), "OFF"))
+            assert_trains_on(batches, model, by_policy(rows.batch(8), "AUTO"))
+    with refused(UnsupportedError, sample_shapes=[(1,), (2,)], ranks=(0, 1)):
+        join_batches(tf.ones([2, strategy.rank + 1]), model._hidden.owners, strategy.extended.group)
+
+
+@on_ranks(Layout(4, 1, "mpi"))
+def test_pipelines_without_data_change_no_trainable_weight():
+    """Only the last stage of one pipeline has data; batch statistics of no samples are NaN."""
+    data = some_data(12)
+    for build, schedule in ((with_statistics, "gpipe"), (chain, "stash")):
+        strategy, model = over(2, build, schedule, microbatches=1)
+        own = tf.data.Dataset.from_tensor_slices(data).batch(4).take(3 * (strategy.rank == 3))
+        fit(model, [strategy.distribute_datasets_from_function(lambda context, own=own: own)], batch_size=None)
+
+        def one_process(build=build, schedule=schedule):
+            fit(alone := compiled(PipelineModel(build(), ["CPU:0"] * 2, schedule, 1, "parameters")), data)
+            return [each.numpy() for each in alone.trainable_weights]
+
+        assert_close([each.numpy() for each in model.trainable_weights], once(f"one reader, {schedule}", one_process), 1e-4)
+        assert all(np.isfinite(each).all() for each in model.get_weights())
