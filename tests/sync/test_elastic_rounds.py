@@ -65,18 +65,20 @@ def rule(x, y, steps_of_rank):
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_lost_rank_costs_its_local_steps_only():
-    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4), elastic=True)
+    strategy, counts = tfdist.HierarchicalStrategy(sync=LocalSGD(4), elastic=True), []
 
     class Death(keras.callbacks.Callback):
         """Ends rank 1 in its second round."""
 
         def on_train_batch_end(self, batch, logs=None):
+            counts.append(self.model.metrics[0].count.numpy())
             if batch == 5 and strategy.size == 3 and strategy.rank == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
 
     model = train(strategy, 1, [Death()])
     assert strategy.size == 2
     np.testing.assert_allclose(model.get_weights()[0], rule(*some_rows(96), (2, 1, 2)), atol=1e-5)
+    assert model.metrics[0].count.numpy() == 2 * 8 * counts[0], "the metrics lack a survivor's samples"
 
 
 @on_ranks(Layout(2, 1, "tensorflow", most=3))

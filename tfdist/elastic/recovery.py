@@ -108,6 +108,8 @@ class ElasticRecovery(ScriptProgress):
             self._runner.updater.before_step()
             step = functools.partial(self._train_step, step, model)
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=True, residuals=self._residuals))
+        if self._runner.sync.has_client_data:  # ranks with less data may wait for a whole round
+            self.members.mesh.send_heartbeat()
         if not pending:  # workers can join only while all ranks have the same weights
             self._retrier.admit()
             self.repair()
@@ -231,7 +233,7 @@ class ElasticRecovery(ScriptProgress):
             network = control.broadcast_bytes(dumps(self._planner.network, _NETWORK_CODECS))
             self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
-        if not (self._runner.sync.has_client_data and self._runner.sync.pending_steps):  # clients sum theirs when the round ends
+        if not self._runner.sync.steps:  # after local steps a total is this rank's own, until the round ends
             self._state.redistribute_metrics()
         self._departures.record()
         self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint

@@ -122,6 +122,19 @@ def test_joining_workers_ask_and_are_admitted():
     assert run(2, work, joining=(2, 3)) == [([0, 1, 2, 3], (4, 4.0))] * 4
 
 
+@pytest.mark.parametrize("busy", [0, 2])
+def test_a_rank_that_sends_heartbeats_is_awaited(busy):
+    def work(backend, mesh):
+        exchange(backend)
+        mesh.patience_s = 0.8
+        for _ in range(40 * (mesh.rank == busy)):
+            mesh.send_heartbeat()
+            time.sleep(0.1)
+        return exchange(backend)[0]
+
+    assert run(3, work) == [3] * 3
+
+
 def test_a_straggler_is_evicted():
     continued = threading.Barrier(3, timeout=30)
 

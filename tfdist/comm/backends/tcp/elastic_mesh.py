@@ -69,7 +69,7 @@ class ElasticMesh(Mesh):
         self.failures: dict[int, tuple[float, list[int]]] = {}  # when and where `fit` has raised on other ranks
         self.failed_ranks: Callable[[float], list[int]] = lambda age_s: []  # those of them to evict
         self._contact: socket.socket | None = None
-        self._read_lock = threading.Lock()
+        self._read_lock, self._heartbeat_s = threading.Lock(), 0.0
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._alarm = select.epoll() if hasattr(select, "epoll") else None
         if self._alarm is not None:
@@ -119,6 +119,12 @@ class ElasticMesh(Mesh):
         """Announces a clean exit: the others may finish the collectives that this rank has finished, but no later one."""
         self.announce({"leave": True})
 
+    def send_heartbeat(self) -> None:
+        """Keeps the ranks that wait for this one from evicting it; cheap enough for every step."""
+        if time.monotonic() - self._heartbeat_s > self.patience_s / 4:
+            self._heartbeat_s = time.monotonic()
+            self.announce({"busy": True})
+
     def announce(self, message: Message) -> None:
         with self._read_lock:
             self._send(self._watched, message)
@@ -127,19 +133,6 @@ class ElasticMesh(Mesh):
         if not self.is_broken:
             self.is_broken = True
             self._wakeup_writer.send(b"!")  # wakes the other threads
-
-    def own_address(self) -> str:
-        """This host's address as remote ranks know it; local ranks may know another one."""
-        found = [connection.getsockname()[0].removeprefix("::ffff:") for connection in self._watched.values()]
-        return next((address for address in found if not address.startswith("127.")), "127.0.0.1")
-
-    def hosts(self) -> set[str]:
-        """The addresses of all ranks, as this one reaches them."""
-        return {self.own_address(), *(each.getpeername()[0].removeprefix("::ffff:") for each in self._watched.values())}
-
-    def own_port(self) -> int:
-        """The port on which this process listens."""
-        return self._listener.port
 
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
         """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.reconfigure`.
@@ -174,7 +167,9 @@ class ElasticMesh(Mesh):
             if not ranks and time.monotonic() > end_s:  # with unread messages, this rank may be the late one
                 self._evict_stragglers(missing)
             for rank in ranks:
-                self._read(rank)
+                if "busy" in self._read(rank):
+                    end_s = time.monotonic() + self.patience_s
+                    self._send(self._reports, {"busy": True})  # they hear only the leader
                 if self._is_evicted:
                     return None
         found = {self.rank: report, **{rank: self._reports[rank] for rank in self._watched}}
@@ -202,6 +197,8 @@ class ElasticMesh(Mesh):
                 if "list" in (message := self._read(leader)):
                     self._evict([rank for rank in self._watched if str(rank) not in message["list"]])
                     return message
+                if "busy" in message:
+                    end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
             elif time.monotonic() > end_s:
                 self._evict_stragglers([leader])
         return None

@@ -136,6 +136,19 @@ class Mesh:
         for connection in (*self._opened, *self._accepted.values()):
             connection.close()
 
+    def own_address(self) -> str:
+        """This host's address as remote ranks know it; local ranks may know another one."""
+        found = [connection.getsockname()[0].removeprefix("::ffff:") for connection in self._watched.values()]
+        return next((address for address in found if not address.startswith("127.")), "127.0.0.1")
+
+    def hosts(self) -> set[str]:
+        """The addresses of all ranks, as this one reaches them."""
+        return {self.own_address(), *(each.getpeername()[0].removeprefix("::ffff:") for each in self._watched.values())}
+
+    def own_port(self) -> int:
+        """The port on which this process listens."""
+        return self._listener.port
+
     def describe(self, ranks: Iterable[int]) -> str:
         """Names ranks and their addresses, for messages."""
         return ", ".join(f"rank {rank} at {self._addresses[rank]}" for rank in sorted(ranks))
