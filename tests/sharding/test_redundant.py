@@ -17,6 +17,7 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
 from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
+from tests.sync import test_combinations
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import first_copy
@@ -27,6 +28,7 @@ from tfdist.cluster.world import World
 from tfdist.elastic.precompile import precompile
 from tfdist.errors import StateLostError
 from tfdist.optimizers import DGC, GradientAccumulation, KFAC
+from tfdist.sync import LocalSGD
 
 
 class Holders(keras.callbacks.Callback):
@@ -223,3 +225,16 @@ def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     monkeypatch.setenv("TFDIST_PRECOMPILE", "0")
     precompile(step, model, runner, 1)
     assert step.call_count == 1
+
+
+@on_ranks(Layout(4, 1, "tensorflow"))
+def test_each_host_resumes_with_its_own_state_after_the_model_was_saved():
+    class Saving(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs=None):
+            if batch == 2:  # just before a checkpoint
+                self.model.save("model.keras")
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        place_ranks(monkeypatch, per_host=2)
+        options = {"elastic": True, "shard_optimizer": "hosts"}
+        test_combinations.train_and_resume("hosts", LocalSGD(3, scope="hosts"), options=options, callbacks=[Saving()])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import TypeAlias, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -16,37 +16,19 @@ from tfdist._compat.optimizers.slots import check_slots, slots_of
 from tfdist._compat.variables import copies, fill, first_copy, variable_path
 from tfdist.cluster.world import World
 from tfdist.comm.reducers.packing import join, split
-from tfdist.comm.tensors import Gradient, host_variable, size_bytes
+from tfdist.comm.tensors import Gradient, size_bytes
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import StateLostError
 from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.plans.assignment import assign_holders, assign_within_hosts
+from tfdist.sharding.held_slots import free, is_filled, Redundant, role_of, Slots, UNSHARDED
 from tfdist.state.chunks import chunk_indices, read_chunk, view_of
-from tfdist.state.placement import Owned, PER_RANK, placement_of, REPLICATED, set_placement
+from tfdist.state.placement import PER_RANK, placement_of, REPLICATED, set_placement
 from tfdist.step.components import Pairs, Updater
 from tfdist.step.runner import StepRunner
 from tfdist.xla.scopes import outside_xla
 
 _Result = TypeVar("_Result")
-_Shard: TypeAlias = list[tf.Variable]
-"""The slots that one optimizer has for one weight."""
-_UNSHARDED = (1, -1)
-"""The role outside of `fit`: every rank holds the state, and whichever is rank 0 sends."""
-
-
-class _Redundant(Owned):
-    """Held by the ranks on which it is not empty, so that a snapshot also restores who holds it."""
-
-    def __init__(self, slot: tf.Variable, is_by_host: Callable[[], bool] = lambda: False) -> None:
-        self._copy, self._is_by_host = first_copy(slot), is_by_host
-
-    @property
-    def key(self) -> str:  # type: ignore[override]
-        return PER_RANK.key if self._is_by_host() else REPLICATED.key
-
-    @property
-    def is_whole(self) -> bool:  # type: ignore[override]
-        return _is_filled(self._copy)
 
 
 class RedundantSharding(Updater):
@@ -67,7 +49,7 @@ class RedundantSharding(Updater):
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner, self._group = runner, runner.group
-        self._shards: list[_Shard] = []
+        self._shards: list[Slots] = []
         self._balanced_for: tuple[World | None, int] = None, 0
         self._assigned_for: World | None = None
         self._gathered: keras.optimizers.Optimizer | None = None
@@ -106,12 +88,12 @@ class RedundantSharding(Updater):
                     copy.assign(value)
         return apply([(gradient, weight) for gradient, weight in pairs if id(weight) not in shards])
 
-    def _of_host(self, weights: Sequence[tf.Variable], shards: Mapping[int, _Shard]) -> list[tf.Tensor]:
+    def _of_host(self, weights: Sequence[tf.Variable], shards: Mapping[int, Slots]) -> list[tf.Tensor]:
         """The new weights of a local step: the mean over the holders in reach, or this rank's own if there is none."""
         with outside_xla():
             dtype = tf.float64 if any(weight.dtype == tf.float64 for weight in weights) else tf.float32
             own = [tf.cast(first_copy(weight).read_value(), dtype) for weight in weights]
-            holds = [tf.cast(_role(shards[id(weight)]).read_value()[0], dtype) for weight in weights]
+            holds = [tf.cast(role_of(shards[id(weight)]).read_value()[0], dtype) for weight in weights]
             terms = [*map(tf.multiply, own, holds), *holds]
             sums = split(self._runner.sync.sum_over_peers(join(terms)), terms)
             found = zip(weights, own, sums[: len(own)], sums[len(own) :], strict=True)
@@ -120,7 +102,7 @@ class RedundantSharding(Updater):
     def _is_by_host(self) -> bool:
         return self._runner.sync.has_local_steps and self._assigned_for is self._group.global_world
 
-    def _plan(self, shards: Sequence[_Shard], holders: Sequence[Collection[int]], hosts: Mapping[int, str]) -> list[list[int]]:
+    def _plan(self, shards: Sequence[Slots], holders: Sequence[Collection[int]], hosts: Mapping[int, str]) -> list[list[int]]:
         if self._runner.sync.has_local_steps and len(set(hosts.values())) > 1:
             return assign_within_hosts(_sizes(shards), hosts)
         return assign_holders(_sizes(shards), holders, hosts)
@@ -136,7 +118,7 @@ class RedundantSharding(Updater):
         for shard, holders in zip(new, self._plan(new, [hosts] * len(new), hosts), strict=True):
             self._assign(shard, [0] if self._runner.recovery.is_joining else holders)  # a joining worker is never rank 0
             for slot in shard:
-                set_placement([slot], _Redundant(slot, self._is_by_host))
+                set_placement([slot], Redundant(slot, role_of(shard), self._is_by_host))
 
     def before_step(self) -> None:
         if (call := current_call()) is not None and call.method == "fit" and call.model.optimizer is not self._released:
@@ -179,7 +161,7 @@ class RedundantSharding(Updater):
         if completed:
             for shard in self._gather(model.optimizer, of_first=self._runner.sync.has_local_steps):
                 set_placement(shard, REPLICATED)
-                _role(shard).assign(_UNSHARDED)
+                role_of(shard).assign(UNSHARDED)
             if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
                 self._shards, self._gathered, self._released = [], None, None
 
@@ -191,7 +173,7 @@ class RedundantSharding(Updater):
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Does nothing: both holders have loaded each shard."""
 
-    def _gather(self, optimizer: keras.optimizers.Optimizer | None, *, of_first: bool = False) -> list[_Shard]:
+    def _gather(self, optimizer: keras.optimizers.Optimizer | None, *, of_first: bool = False) -> list[Slots]:
         """Gives every rank all shards that were released, and returns them; if `of_first`, holders take the first one's too."""
 
         def send() -> None:
@@ -206,9 +188,9 @@ class RedundantSharding(Updater):
             self._runner.commit(send, list)
         return shards
 
-    def _holders(self, shards: Sequence[_Shard]) -> list[list[int]]:
+    def _holders(self, shards: Sequence[Slots]) -> list[list[int]]:
         """The ranks that have each shard; all ranks must call it."""
-        held = np.array([all(_is_filled(first_copy(slot)) for slot in shard) for shard in shards] + [1], np.int8)  # never empty
+        held = np.array([all(is_filled(first_copy(slot)) for slot in shard) for shard in shards] + [1], np.int8)  # never empty
         table = self._group.all_gather_stacked(held, "find the sharded optimizer state; within `fit`, all ranks must save")
         holders = [np.flatnonzero(column).tolist() for column in table.T[:-1]]
         if lost := [variable_path(shard[0]) for shard, ranks in zip(shards, holders, strict=True) if not ranks]:
@@ -222,10 +204,10 @@ class RedundantSharding(Updater):
 
     def _copy(
         self,
-        shards: Sequence[_Shard],
+        shards: Sequence[Slots],
         holders: Sequence[Sequence[int]],
         targets: Sequence[Sequence[int]],
-        then: Callable[[_Shard, Sequence[int]], None] = lambda shard, ranks: None,
+        then: Callable[[Slots, Sequence[int]], None] = lambda shard, ranks: None,
     ) -> None:
         """Sends each shard to those of its targets that lack it."""
         for shard, sources, ranks in zip(shards, holders, targets, strict=True):
@@ -244,56 +226,38 @@ class RedundantSharding(Updater):
         for copy in copies(slot) if rank in receivers else ():
             fill(copy, values)
 
-    def _assign(self, shard: _Shard, holders: Sequence[int]) -> None:
+    def _assign(self, shard: Slots, holders: Sequence[int]) -> None:
         world = self._group.global_world
-        _role(shard).assign([int(world.rank in holders), int(world.rank == holders[0])])
+        role_of(shard).assign([int(world.rank in holders), int(world.rank == holders[0])])
         if world.rank not in holders:
-            _free(shard)
+            free(shard)
 
 
 def _update_if_held(
-    pair: tuple[Gradient, tf.Variable], shard: _Shard, apply: Callable[[Pairs], object], replica: tf.Tensor
+    pair: tuple[Gradient, tf.Variable], shard: Slots, apply: Callable[[Pairs], object], replica: tf.Tensor
 ) -> tf.Tensor:
     """Returns this rank's term of the new weight."""
     with tf.device("CPU:0"):
-        holds, sends = tf.unstack(_role(shard).read_value())
+        holds, sends = tf.unstack(role_of(shard).read_value())
         is_holder, is_sender = holds > 0, (sends > 0) | ((sends < 0) & (replica == 0))
     # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must not pass for a holder's.
-    tf.cond(is_holder, lambda: apply([pair]), lambda: _free(shard))
+    tf.cond(is_holder, lambda: apply([pair]), lambda: free(shard))
     copy = first_copy(pair[1])
     with tf.device(copy.device):
         return tf.where(is_sender, copy.read_value(), tf.zeros([], copy.dtype))
 
 
-def _role(shard: _Shard) -> tf.Variable:
-    """Whether this rank holds a shard, and whether it sends the new weight."""
-    if "tfdist_role" not in vars(shard[0]):
-        shard[0].tfdist_role = host_variable(_UNSHARDED, tf.int64)
-    return shard[0].tfdist_role
-
-
-def _free(shard: _Shard) -> None:
-    for copy in (copy for slot in shard for copy in copies(slot)):
-        with tf.device(copy.device):
-            empty = tf.raw_ops.PlaceholderWithDefault(input=tf.zeros([0, *copy.shape[1:]], copy.dtype), shape=None)
-            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=empty)
-
-
-def _is_filled(copy: tf.Variable) -> bool:
-    return bool(copy.shape == tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64).numpy().tolist())
-
-
-def _by_weight(inner: keras.optimizers.Optimizer) -> dict[int, _Shard]:
-    shards: dict[int, _Shard] = {}
+def _by_weight(inner: keras.optimizers.Optimizer) -> dict[int, Slots]:
+    shards: dict[int, Slots] = {}
     for slot, weight in slots_of(inner):
         shards.setdefault(id(weight), []).append(slot)
     return shards
 
 
-def _shards_of(optimizer: keras.optimizers.Optimizer | None) -> list[_Shard]:
+def _shards_of(optimizer: keras.optimizers.Optimizer | None) -> list[Slots]:
     """The state of wrappers, such as K-FAC's factors, stays replicated."""
     return [shard for inner in leaves(optimizer) for shard in _by_weight(inner).values()]
 
 
-def _sizes(shards: Sequence[_Shard]) -> list[int]:
+def _sizes(shards: Sequence[Slots]) -> list[int]:
     return [sum(map(size_bytes, shard)) for shard in shards]

@@ -84,7 +84,8 @@ class StateStore:
         group, state = self._group, {}
         is_local = any(each.has_local_state for each in self._providers.values())
         has_local_steps = any(getattr(each, "has_local_steps", False) for each in self._providers.values())
-        load_variables(model, checkpoint, group, keeps_local_state=is_local, has_local_steps=has_local_steps)
+        shards = "shards" in self._providers
+        load_variables(model, checkpoint, group, keeps_local_state=is_local, has_local_steps=has_local_steps, shards_later=shards)
         for name, shape in checkpoint.shapes.items():
             if name.startswith(RESIDUAL_PREFIX):
                 total = checkpoint.sum_rows(name, range(group.rank, shape[0], group.size), range(math.prod(shape[1:])))

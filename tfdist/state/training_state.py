@@ -95,7 +95,13 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
 
 
 def load_variables(
-    model: keras.Model, checkpoint: Checkpoint, group: ProcessGroup, *, keeps_local_state: bool, has_local_steps: bool
+    model: keras.Model,
+    checkpoint: Checkpoint,
+    group: ProcessGroup,
+    *,
+    keeps_local_state: bool,
+    has_local_steps: bool,
+    shards_later: bool = False,
 ) -> None:
     """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable at a time."""
     reducing = [each for each in optimizers_of(model) if reduces_every_batch(each, group, has_local_steps=has_local_steps)]
@@ -106,7 +112,8 @@ def load_variables(
         name, placement = f"pending{index}", placement_of(variable)
         if name in checkpoint.shapes and id(variable) not in reduced and (placement is REPLICATED or placement.is_sharded):
             set_placement([variable], ACCUMULATED)  # the first step does so too late: all ranks would have rank 0's by then
-        load_variable(variable, checkpoint, group, *saved_by(checkpoint.shapes, index), keeps_local_state=keeps_local_state)
+        saved = saved_by(checkpoint.shapes, index)
+        load_variable(variable, checkpoint, group, *saved, keeps_local_state=keeps_local_state, shards_later=shards_later)
         saved_replicas, replicas = checkpoint.shapes.get(name, (0,))[0], group.world.num_replicas
         if saved_replicas == replicas and id(variable) not in reduced:
             pending = checkpoint.read(name, _replica_span(variable, group))
@@ -132,6 +139,7 @@ def load_variable(
     saved_as: Placement = REPLICATED,
     *,
     keeps_local_state: bool = False,
+    shards_later: bool = False,
 ) -> None:
     """Assigns this rank's part of a saved array to a variable."""
     placement, shape = placement_of(variable), checkpoint.shapes[name][saved_as is not REPLICATED :]
@@ -145,7 +153,7 @@ def load_variable(
     else:
         rows = range(checkpoint.shapes[name][0])
         is_by_host = saved_as is PER_RANK and isinstance(placement, Owned) and placement.is_by_host
-        if saved_as is PER_RANK and group.global_world.is_elastic and len(rows) != group.size:  # it shards only in the first step
+        if saved_as is PER_RANK and shards_later and len(rows) != group.size:  # an elastic job shards only in the first step
             is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
         own, count = _row(saved_as, group, is_by_host=is_by_host)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
