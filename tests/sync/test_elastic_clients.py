@@ -24,6 +24,11 @@ from tfdist.plans.clients import sample_clients
 from tfdist.sync import FederatedAveraging
 
 
+class Samples(keras.metrics.Sum):
+    def update_state(self, y_true, y_pred, sample_weight=None):
+        super().update_state(tf.ones_like(y_true))
+
+
 class KillRank1(Stop):
     def on_train_batch_begin(self, batch, logs=None):
         if (self.epoch, batch) == self.position and this_rank() == 1:
@@ -57,10 +62,6 @@ def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():
             time.sleep(0.05)
             strategy._coordinator.barrier("wait for a worker")
 
-    class Samples(keras.metrics.Sum):
-        def update_state(self, y_true, y_pred, sample_weight=None):
-            super().update_state(tf.ones_like(y_true))
-
     model = linear_model(strategy)
     with strategy.scope():
         model.compile(averaging(RATE), "mse", metrics=[Samples(name="samples")], steps_per_execution=2)
@@ -83,3 +84,17 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
     with mock.patch("tfdist.comm.backends.control_plane.socket", gethostname=lambda: f"host{this_rank()}"):
         found = train(federated(), optimizer, pipelined()["build"], callbacks=[KillRank1(0, 1)], options=options, jit_compile=True)
     assert distance(found, whole) < 1e-3
+
+
+@of_keras_3
+@on_ranks(Layout(3, 1, "tensorflow", lost=(1, 2)))
+def test_another_rank_is_lost_after_retraining():
+    sync = FederatedAveraging(outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets())
+    strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
+    model = linear_model(strategy)
+    with strategy.scope():
+        model.compile(model.optimizer, "mse", metrics=[Samples(name="samples")])
+    if this_rank() == 2:
+        strategy.extended.group.round_barrier = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+    assert model.fit(epochs=2, verbose=0, callbacks=[KillRank1(0, 1)]).history["samples"] == [40, 40]
+    np.testing.assert_allclose(model.get_weights()[0], rule(sync, 2, clients()), atol=1e-5)

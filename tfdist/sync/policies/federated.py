@@ -47,7 +47,7 @@ class FederatedRounds(WeightAveraging):
         self._taken: list[int] | None = None  # this rank's clients, while it can take over those of a lost rank
         self._has_own_data = sync.clients is None and (self._group.size > 1 or runner.recovery.is_elastic)
         self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
-        self._client_state: Snapshot = []  # while resuming
+        self._client_state: Snapshot = []  # while resuming or retraining
         self._totals: list[tf.Tensor] = []
         self._averages: list[tf.Tensor] = []  # of `use_ema` when the round began; empty if the optimizer was not built
         self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
@@ -80,7 +80,7 @@ class FederatedRounds(WeightAveraging):
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
-        self.repeats_round = True
+        self.repeats_round, self._client_state = True, []
         if self._has_own_data and not KERAS_3:
             raise UnsupportedError("FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__)
         if (split := arguments.get("validation_split")) and self._has_own_data:
@@ -147,6 +147,7 @@ class FederatedRounds(WeightAveraging):
 
     def _retrain_lost_clients(self, taken: list[int]) -> None:
         """Shares out the round's clients that no remaining rank has taken. No callback sees their steps."""
+        self._runner.state.restore(self._client_state)  # another loss has undone what earlier retraining had counted
         is_taken = self._group.all_gather_stacked(np.isin(range(len(self._input.steps)), taken).astype(np.int8), self._purpose())
         if clients := self._input.clients(without=np.flatnonzero(is_taken.any(0)).tolist()):
             self._begin_clients(clients)
@@ -157,6 +158,7 @@ class FederatedRounds(WeightAveraging):
                 self._model.train_function(iterator)
                 self.end_steps()
             self._input.end_reading(iterator)
+            self._client_state = self._runner.state.snapshot([*self._statistics(), *self._seeds()])
 
     def common_steps(self) -> int:
         self._localize_weights()
@@ -179,6 +181,7 @@ class FederatedRounds(WeightAveraging):
         self._counts.assign([self.steps, self._finished_samples])
         super()._end_round()
         self._rounds.assign_add(1)
+        self._client_state = []
 
     def _reduce_round(self) -> None:
         self._share_clients()
