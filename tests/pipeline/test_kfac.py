@@ -117,3 +117,14 @@ def test_local_steps_of_one_host_are_those_of_all_ranks():
     options = {"pipelined": 2, "shard_optimizer": "hosts"} if os.environ["OMPI_COMM_WORLD_SIZE"] == "4" else {"pipelined": True}
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(7, scope="hosts"), **options)
     assert_close(trained(staged(strategy, kfac, "spectrain")), Preconditioned(2, "spectrain").trained(INTERLEAVED, 2))
+
+
+@on_ranks(Layout(1))
+def test_factors_stay_due_after_an_overflow():
+    """Without inverses, the first update changes nothing."""
+    model = pipeline(2, "stash", 1, LossScaleOptimizer(GradientAccumulation(kfac(), 1), 64.0))
+    trained(model, data=(DATA[0][:4], DATA[1][:4] * np.nan), epochs=1)
+    given = {"data": some_data(4), "epochs": 1}
+    expected = Preconditioned(2, "stash")
+    expected.train(*given["data"], 2)
+    assert_close(trained(model, **given), [w for stage in expected.w for w in stage])

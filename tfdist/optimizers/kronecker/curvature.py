@@ -89,13 +89,21 @@ class Curvature:
         def is_due(every: int) -> tf.Tensor:
             return tf.reduce_any((steps % every == 0) & [block in seen for block in self.blocks])
 
-        def update_factors() -> None:
+        def update_factors() -> tf.Tensor:
             decays = tf.unstack(tf.minimum(decay, 1 - 1 / (tf.math.ceil(steps / every_steps[0]) + 1)))
             block_decays = {block: part for block, part in zip(self._variables, decays, strict=True) if block in seen}
-            self._update_factors(runner_of(distribution), self._totals(distribution, seen, uses, loss_scale), block_decays)
+            dropped = self._update_factors(
+                runner_of(distribution), self._totals(distribution, seen, uses, loss_scale), block_decays
+            )
+            if staged is None or staged.owned is not None or not tf.is_tensor(loss_scale):
+                return tf.constant(True)
+            # An asynchronous stage that accumulates updates even if its last batch has overflowed: the factors stay due.
+            is_valid = self.sum_products(distribution, dropped) == 0
+            _assign(self._steps, tf.where(is_valid, self.steps(), steps))
+            return is_valid
 
-        tf.cond(is_due(every_steps[0]), update_factors, lambda: None)
-        tf.cond(is_due(every_steps[1]), lambda: self._update_inverses(distribution, seen, damping), lambda: None)
+        are_valid = tf.cond(is_due(every_steps[0]), update_factors, lambda: tf.constant(True))
+        tf.cond(is_due(every_steps[1]) & are_valid, lambda: self._update_inverses(distribution, seen, damping), lambda: None)
 
     def precondition(self, gradients: Mapping[int, Gradient]) -> tuple[dict[Block, Gradient], tf.Tensor]:
         """Returns the preconditioned matrices of this rank's layers, and their total inner product with the gradients.
@@ -150,7 +158,9 @@ class Curvature:
             return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]
         return runner.all_reduce([*sums, counts])
 
-    def _update_factors(self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]) -> None:
+    def _update_factors(self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]) -> tf.Tensor:
+        """Returns how many factors keep their value, since the new one is not finite."""
+        dropped = tf.zeros([])
         # The gradients are those of a mean over the samples: in a local step, over this rank's.
         totals = [total * totals[-1] ** 2 if index % 3 == 1 and total is not None else total for index, total in enumerate(totals)]
         if runner.group.is_isolated:
@@ -163,7 +173,10 @@ class Curvature:
             for factor, new in zip(self._variables[block], batch, strict=False):
                 old = first_copy(unwrap(factor)).read_value()
                 averaged = decays[block] * old + (1 - decays[block]) * new
-                _assign(factor, tf.where(tf.reduce_all(tf.math.is_finite(new)), averaged, old))
+                is_finite = tf.reduce_all(tf.math.is_finite(new))
+                _assign(factor, tf.where(is_finite, averaged, old))
+                dropped += tf.cast(~is_finite, tf.float32)
+        return dropped
 
     def _update_inverses(self, distribution: tf.distribute.Strategy, blocks: Sequence[Block], damping: tf.Tensor) -> None:
         runner = runner_of(distribution)
