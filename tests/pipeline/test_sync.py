@@ -11,13 +11,13 @@ import tensorflow as tf
 from tests.callbacks.snapshot import snapshot
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_combinations import DATA, Once, resumed, staged, tied, trained
+from tests.pipeline.test_combinations import DATA, Interrupt, Once, resumed, staged, tied, trained
 from tests.pipeline.test_microbatches import Accumulating, sgd
 from tests.pipeline.test_pipeline_model import assert_close, compiled
 from tests.pipeline.test_prediction import tanh_chain
 from tests.references import once
 from tests.step.feature_sets import before_batch, interrupt, Interrupted
-from tests.sync.test_combinations import distance, overflowing, scaled, train, train_and_resume, XLA
+from tests.sync.test_combinations import distance, federated, overflowing, scaled, train, train_and_resume, XLA
 from tests.sync.test_local_sgd import between_hosts, some_rows
 from tests.training import dense, some_data
 from tfdist import HierarchicalStrategy
@@ -59,7 +59,15 @@ def test_asynchronous_pipelines_drain_for_each_round():
 @on_ranks(FOUR)
 def test_asynchronous_pipelines_resume_within_a_round():
     model = staged(HierarchicalStrategy(sync=DiLoCo(4), pipelined=2), sgd, "stash")
-    assert_close(resumed(model), diloco("stash", [(0, 3, 4), (4, 7)] * 2))
+
+    def evaluate(logs):
+        model.evaluate(*DATA, verbose=0)
+        assert_close(model.model.get_weights(), diloco("stash", [(0, 3)]))
+
+    with pytest.raises(InterruptedError):
+        trained(model, CheckpointAndResume("run", every_steps=3), Interrupt())
+    found = trained(model, CheckpointAndResume("run", every_steps=3), keras.callbacks.LambdaCallback(on_train_begin=evaluate))
+    assert_close(found, diloco("stash", [(0, 3, 4), (4, 7)] * 2))
 
 
 def over_ranks(build, balance, microbatches=2, **options):
@@ -94,6 +102,10 @@ def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
     assert distance(other, expected) < 1e-5
 
 
+def normalized(momentum=0.0):
+    return keras.Sequential([keras.Input((6,)), keras.layers.BatchNormalization(momentum=momentum), dense(4, 1), dense(1, 2)])
+
+
 def two_layers():
     return tanh_chain(2)
 
@@ -115,9 +127,6 @@ def test_stages_stream_compressed_fragments():
 
 @on_ranks(FOUR)
 def test_stages_compress_their_deltas_and_average_statistics():
-    def normalized():
-        return keras.Sequential([keras.Input((6,)), keras.layers.BatchNormalization(momentum=0.0), dense(4, 1), dense(1, 2)])
-
     data = some_rows(56)
     with between_hosts(ranks_a_host=2):
         found = train_and_resume("deltas", LocalSGD(4), **over_ranks(normalized, [2, 1], 1, compression="int8"), data=data)
@@ -183,3 +192,13 @@ def test_sharded_kfac_of_a_host_resumes():
     strategy = HierarchicalStrategy(sync=LocalSGD(4, scope="hosts"), pipelined=2, shard_optimizer="hosts")
     found = resumed(staged(strategy, optimizer), staged(strategy, optimizer))
     assert_close(found, once("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer()))))
+
+
+@on_ranks(FOUR)
+def test_an_unfinished_client_resumes_with_its_own_statistics():
+    settings = over_ranks(lambda: normalized(0.9), [2, 1], 1)
+    saving = [CheckpointAndResume("whole", every_steps=1), snapshot("whole", "part", after_steps=4 + 2)]
+    whole = train(federated(), **settings, callbacks=saving)
+    found = train(federated(), **settings, callbacks=[CheckpointAndResume("part", every_steps=1)])
+    assert found.history.epoch == [1]
+    assert distance(found, whole) == 0

@@ -84,6 +84,7 @@ class StageRanks(PartitionedUpdater):
         self.epoch = 0
         self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}  # and their averages, as in `_held`
         self._trained: set[int] = set()
+        self._has_loaded = False  # a checkpoint of local weights, with no step since
         self._tied: dict[tuple[int, ...], Subgroup] = {}
         self.tied_in_pipeline: dict[tuple[int, ...], Subgroup] = {}
 
@@ -101,6 +102,11 @@ class StageRanks(PartitionedUpdater):
         if trains and self._runner.sync.has_local_steps and not pipeline_features(call.model):
             message = "`sync` acts on the stages of this strategy's pipelines: train a PipelineModel, or omit `pipelined`."
             raise UnsupportedError(message, model=type(call.model).__name__, pipelined=self.along.size)
+        if self._has_loaded and pipeline_features(call.model):  # the round that has just ended averaged only this rank's stages
+            for weight in (each for each in map(unwrap, call.model.weights) if hasattr(each, "tfdist_holders")):
+                set_placement([weight], Owned(weight.tfdist_holders[0], is_mine=self._rank in weight.tfdist_holders))
+                self._gather([weight])
+            self._has_loaded = False
         self.end_epoch()
 
     def stages(self, count: int) -> range:
@@ -144,7 +150,9 @@ class StageRanks(PartitionedUpdater):
         """Frees the weights and optimizer state of other ranks' stages, if they are gathered, as by a callback's `evaluate`."""
         if self._weights:
             return
-        self._trained = {id(unwrap(each)) for each in model.trainable_weights}
+        self._trained, self._has_loaded = {id(unwrap(each)) for each in model.trainable_weights}, False
+        if self._runner.sync.has_client_data:  # a client's statistics are saved as its weights are
+            self._trained |= {id(each) for each in map(unwrap, model.weights) if each.dtype.is_floating and not each.trainable}
         self._weights = {id(each): (each, each) for variables in stages for each in map(unwrap, variables)}
         set_placement(accumulators_of(model.optimizer), ACCUMULATED)  # the step does so for this rank's stages only
         for name, slot, variable in _named_slots(model.optimizer, model.trainable_variables):
@@ -170,8 +178,13 @@ class StageRanks(PartitionedUpdater):
         self._gather(held for held, _ in self._weights.values())
         self._weights = {}
 
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        self._has_loaded = False
+        super().on_fit_end(model, completed=completed)
+
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
         is_local = self._runner.sync.has_local_state  # then optimizer state differs by pipeline, also between epochs
+        self._has_loaded = is_local and not self._weights
         for held, variable in self._held(optimizer) if self._weights or is_local else ():
             is_loading = not self._weights and id(variable) not in self._trained  # K-FAC has yet to change the updaters
             ranks = variable.tfdist_holders if id(held) in self._weights or is_loading else variable.tfdist_updaters
