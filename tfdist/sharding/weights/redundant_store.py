@@ -85,7 +85,7 @@ class RedundantStore(MovableStore):
         source = targets.index(rank)
         spans = [each.layout.span_of(each.layout.rows_of(source)) if source != rank else range(0) for each in variables]
         stale = np.array([each.backup_span != span for each, span in zip(variables, spans, strict=True)] + [0], np.int8)
-        for index in np.flatnonzero(self._group.all_gather_stacked(stale, "back up shards").max(0)):
+        for index in np.flatnonzero(self._group.all_gather_stacked(stale, "back up shards").max(0)).tolist():
             each, span = variables[index], spans[index]
             own, received = np.asarray(read_copy(each.shard)), np.empty(len(span), each.dtype.as_numpy_dtype)
             requests = [self._transport.receive(received, source)] if span else []
