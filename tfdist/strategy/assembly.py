@@ -150,6 +150,8 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
+    if options.shard_weights == "hosts" and (backend.is_elastic or options.pipelined > 1) and control.rank == 0:
+        notice(_log, "In elastic jobs and pipelines, shard_weights='hosts' acts like True: weights are gathered across hosts.")
     if backend.members is not None and options.shard_weights:
         runner.weights = weights = ElasticWeightSharding(runner, coordinator, backend.members, options.fusion_bytes)
         runner.updater = weights.updater
