@@ -2,12 +2,14 @@
 
 import keras
 import numpy as np
+import tensorflow as tf
 
+import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
 from tests.pipeline.test_prediction import Reference, tanh_chain
-from tests.training import some_data
+from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -127,3 +129,29 @@ def test_ignored_microbatches_are_named_unless_they_are_loaded(caplog):
     model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, microbatches=4, balance=[1, 1])
     assert PipelineModel.from_config(model.get_config()).microbatches == 4
     assert caplog.text.count("async_microbatches") == 1
+
+
+class MeanPenalty(keras.layers.Layer):
+    def call(self, x):
+        self.add_loss(tf.reduce_mean(x**2))
+        return x
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_empty_microbatch_changes_no_statistics_or_losses():
+    """Both ranks read the same sample, so two of three micro-batches update the statistics."""
+
+    def build(momentum=0.5):
+        layers = [keras.layers.Reshape((3, 2)), dense(2, 1), keras.layers.BatchNormalization(momentum=momentum), MeanPenalty()]
+        return keras.Sequential([keras.Input((6,)), *layers, keras.layers.Flatten(), dense(1, 2)])
+
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    data = [tf.data.Dataset.from_tensor_slices(some_data(1)).batch(2).with_options(options)]
+    expected = fit(plain := compiled(build(0.5**2)), data, batch_size=None)["loss"]
+    strategy = tfdist.HierarchicalStrategy(pipelined=2)
+    for schedule, count in (("gpipe", 1), ("stash", 3)):
+        with strategy.scope():
+            model = compiled(PipelineModel(build(), None, schedule, 3, [2, 4], async_microbatches=count))
+        assert_close(fit(model, data, batch_size=None)["loss"], expected)
+        assert_close(model.model.get_weights(), plain.get_weights())

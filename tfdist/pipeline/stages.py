@@ -62,6 +62,9 @@ class Stages:
         self._like: object = None
         self.weights = self._runner.weights
         self._has_own_data: bool = model._hidden.reader.has_own_data
+        # Such data may leave a micro-batch empty, which makes the statistics and gradients of these stages NaN.
+        may_be_empty = self._has_own_data or self._runner.sync.has_client_data
+        self._masked = {k for k, part in enumerate(self._cut.parts) if may_be_empty and _normalizations(part.model)}
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
         jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit  # which compiles the passes once it has added gathers
@@ -98,7 +101,10 @@ class Stages:
     def forward(self, k: int, minibatch: Minibatch, weights: Sequence[tf.Tensor]) -> tuple[Minibatch, list[tf.Tensor]]:
         """Returns the minibatch after stage k, and the tensors saved for its backward pass."""
         part, tensors = self._cut.parts[k], minibatch["tensors"]
+        before = [(variable, variable.read_value()) for variable in self._compiled[k].statistics if k in self._masked]
         outputs, loss, saved = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
+        for variable, value in before:
+            variable.assign(tf.where(minibatch["share"] * minibatch["part"] > 0, variable.read_value(), value), read_value=False)
         later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))
         return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, saved
 
@@ -145,7 +151,7 @@ class Stages:
             return [self.loss_gradients(pieces[0])]
         samples = [{"tensors": piece["tensors"], "targets": piece["targets"]} for piece in pieces]
         joined: Minibatch = tf.nest.map_structure(lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *samples)
-        loss = tf.add_n([piece["loss"] * piece["part"] for piece in pieces])
+        loss = tf.add_n([tf.math.multiply_no_nan(piece["loss"], piece["part"]) for piece in pieces])
         back = self.loss_gradients({**pieces[0], **joined, "loss": loss, "part": tf.ones([])})
         sizes = {i: [tf.shape(piece["tensors"][i])[0] for piece in pieces] for i in back["tensors"]}
         divided = {i: tf.split(gradient, tf.stack(sizes[i]), num=len(pieces)) for i, gradient in back["tensors"].items()}
@@ -167,6 +173,8 @@ class Stages:
                 earlier[i] = earlier[i] + gradient if i in earlier else gradient
         with self.device(k):
             gradients = rescale(self._model.optimizer, gradients, back["scale"])
+            if k in self._masked:
+                gradients = [None if g is None else tf.where(back["share"] > 0, g, tf.zeros([], g.dtype)) for g in gradients]
         return {**back, "tensors": earlier}, gradients, calls
 
     def apply(self, stages: Sequence[int], gradients: list[tf.Tensor | None], before: Callable[[], None] = lambda: None) -> None:
@@ -190,8 +198,6 @@ class Stages:
         """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         if self._has_own_data:  # whose last batches may have any size
-            if 0 < samples < microbatches:
-                self._refuse_statistics("micro-batch", samples)
             return
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
@@ -207,18 +213,13 @@ class Stages:
 
     def check_statistics(self, batch: Batch) -> None:
         """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use `unless_empty`."""
-        if not tf.nest.flatten(batch[0])[0].shape[0]:
-            self._refuse_statistics("rank of an asynchronous pipeline", 0)
-
-    def _refuse_statistics(self, unit: str, samples: int) -> None:
-        for layer in self._model._flatten_layers():
-            if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable and not layer.synchronized:
-                raise InvalidArgumentError(
-                    f"Batch normalization needs a sample for each {unit}: drop the last batch with `drop_remainder=True`, or use "
-                    "`repeat()` and `steps_per_epoch`.",
-                    layer=layer.name,
-                    local_batch_size=samples,
-                )
+        if not tf.nest.flatten(batch[0])[0].shape[0] and not self._masked and (names := _normalizations(self._model)):
+            raise InvalidArgumentError(
+                "Batch normalization in an asynchronous pipeline needs a sample for each rank: drop the last batch with "
+                "`drop_remainder=True`, or use `repeat()` and `steps_per_epoch`.",
+                layer=names[0],
+                local_batch_size=0,
+            )
 
     def shard(self, batches: Sequence[Batch]) -> list[tuple[Batch, tf.Tensor]]:
         """This pipeline's shard of each minibatch, with its share of the samples."""
@@ -275,6 +276,12 @@ def shard_of(batch: Batch, number: int, count: int) -> tuple[Batch, tf.Tensor]:
     part = take_shard(batch, number, count)
     mine, samples = (tf.cast(count_samples(each), tf.float32) for each in (part, batch))
     return part, tf.math.divide_no_nan(mine, samples)
+
+
+def _normalizations(model: keras.layers.Layer) -> list[str]:
+    """The names of the layers that normalize over a micro-batch."""
+    layers = [layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.BatchNormalization)]
+    return [layer.name for layer in layers if layer.trainable and not layer.synchronized]
 
 
 def _map(fn: Callable[[tf.Tensor], object], targets: object) -> tuple[object, object]:
