@@ -162,7 +162,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 distribution.extended.call_for_each_replica(step, args=([tf.where(good, v, tf.zeros_like(v)) for v in first],))
             if_good: _Step = (lambda _: None) if adds_zeros else step
             tf.cond(good, lambda: self._apply_step(distribution, values, if_good), lambda: self._skip(staleness))
-            if KERAS_3:  # Keras 2 unscales gradients before the all-reduce
+            if KERAS_3 and not (local or is_isolated):  # else gradients are unscaled before the all-reduce
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))

@@ -174,6 +174,9 @@ def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     for gradient in (np.inf, 1.0, 1.0):
         optimizer.apply_gradients([(tf.constant(gradient), weight)])
     assert factors == ([0.5, 1, 2] if KERAS_3 else [])  # Keras 2 divides gradients before they are compressed
+    factors.clear()
+    LossScaleOptimizer(GradientAccumulation(sgd(), 2)).apply_gradients([(tf.constant(np.inf), weight)])
+    assert factors == []  # and so does accumulation
 
 
 def test_only_skipped_steps_in_a_row_end_training():
