@@ -167,4 +167,4 @@ def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
     lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
     was_refused = any(lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values())
     note = f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state cannot be sent.\n" if was_refused else ""
-    return "The job continued without:\n" + summarize(lost, shown) + note if lost else ""
+    return "The job continued after these failures:\n" + summarize(lost, shown) + note if lost else ""
