@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.errors import refused
@@ -278,3 +279,12 @@ def test_operations_dropout_and_layers_that_read_weights():
     check_operations_that_are_no_layers()
     check_dropout_has_one_mask_in_both_passes()
     check_a_layer_that_reads_a_weight_by_itself()
+
+
+@pytest.mark.parametrize("clipnorm", [None, 1.0])
+def test_a_warning_says_where_dense_embedding_gradients_change_the_result(clipnorm, caplog):
+    plain = keras.Sequential([keras.Input((2,), dtype="int32"), L.Embedding(3, 2), dense(1, 1)])
+    model = PipelineModel(plain, ["CPU:0", "CPU:0"], "gpipe", 1, [1, 1])
+    model.compile(keras.optimizers.SGD(clipnorm=clipnorm), "mse")
+    model.fit(np.ones((2, 2), "int32"), np.ones((2, 2, 1), "float32"), verbose=0)
+    assert caplog.text.count("repeated embedding index") == (1 if clipnorm else 0)

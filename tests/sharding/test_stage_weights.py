@@ -1,7 +1,10 @@
 """`shard_weights` in pipelines: the replicas of a stage divide its weights and optimizer state."""
 
+from unittest import mock
+
 import keras
 import numpy as np
+import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
@@ -80,11 +83,13 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
     def optimizer():
         return LossScaleOptimizer(keras.optimizers.SGD(0.1, 0.9, global_clipnorm=0.3), initial_scale=4.0)
 
-    tokens = np.arange(64, dtype="int32").reshape(16, 4) % 32  # once in a batch: Keras clips before it adds up equal rows
+    tokens = np.arange(64, dtype="int32").reshape(16, 4) ** 2 % 31
     given = {"build": varied, "optimizer": optimizer, "data": (tokens, TARGETS[:16]), "balance": (4, 3)}
     with sharding(pipelined=2).scope():
         found = train("gpipe", jit_compile=True, **given)
-    assert_close(found, once("varied stage weights", lambda: train(**given)))
+    # Reading the whole table makes its gradient dense, as a pipeline's is.
+    with mock.patch.object(keras.layers.Embedding, "call", lambda self, indices: tf.one_hot(indices, 32) @ (1.0 * self.embeddings)):
+        assert_close(found, once("varied stage weights", lambda: train(**given)))
 
 
 @on_ranks(Layout(4, 1, "mpi"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
@@ -12,6 +13,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.user_code import may_merge_slices
 from tfdist._compat.variables import hide_batch_size
 from tfdist.compatibility import Feature
 from tfdist.data.batches import count_samples, empty_like, take_shard
@@ -32,6 +34,7 @@ from tfdist.xla.compiler import Jit, run_compiled
 
 Batch = tuple[object, object, object]
 _Result = TypeVar("_Result")
+_log = logging.getLogger(__name__)
 
 
 class Stages:
@@ -65,6 +68,14 @@ class Stages:
         # Such data may leave a micro-batch empty, which makes the statistics and gradients of these stages NaN.
         may_be_empty = self._has_own_data or self._runner.sync.has_client_data
         self._masked = {k for k, part in enumerate(self._cut.parts) if may_be_empty and _normalizations(part.model)}
+        layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
+        tables = [layer.name for layer in layers if isinstance(layer, keras.layers.Embedding) and layer.trainable_weights]
+        if tables and getattr(self._strategy, "is_chief", True) and not may_merge_slices(model):
+            _log.warning(
+                "A pipeline sums the gradients of a repeated embedding index before the optimizer clips or squares them. Plain "
+                "Keras may do so afterwards, and then gives other weights. Received: layers=%s",
+                tables,
+            )
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
         jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit  # which compiles the passes once it has added gathers
