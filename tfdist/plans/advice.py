@@ -14,7 +14,7 @@ _AS_GOOD = 1.1  # a smaller speed-up is not worth changing the results
 _EQUAL = 1.02  # a smaller difference is within the error of the prediction
 _SAMPLE_TENSORS, _SAMPLE_ELEMENTS = 24, 2**23
 _TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5  # factors, either way: of compute and transfer, and of what an exchange adds to them
-_ROUND_ERROR_S = 0.2  # a round of local SGD ends eagerly, which no probe times; rounds have taken up to 0.18 s longer
+_ROUND_ERROR_S = 0.06  # no probe times the end of a round of local SGD; rounds have taken up to 0.05 s longer
 _SCATTER_SHARE = 0.6  # of an elementwise codec's work; the all-gather has the rest
 
 # These two are fitted, to the models "dense", "conv" and "wide" of benchmarks/advice.py.
