@@ -15,7 +15,6 @@ from tfdist.errors import IncompatibleFeaturesError
 class Feature(enum.Enum):
     """What a job may use, by the name that messages and docs give it."""
 
-    ACCUMULATION = "gradient accumulation"
     ASYNC_PIPELINE = "an asynchronous pipeline schedule"
     BACKGROUND_SYNC = "`fragments` or `BoundedStaleness`"
     CUSTOM_STEP = "a custom `train_step` or `compute_loss`"

@@ -87,7 +87,6 @@ class FeatureSet(NamedTuple):
     def conflicts(self):
         """The rows of the compatibility table that apply."""
         uses = {
-            "ACCUMULATION": self.accumulation,
             "ASYNC_PIPELINE": self.is_asynchronous,
             "BACKGROUND_SYNC": self.sync in ("fragments", "stale"),
             "CUSTOM_STEP": self.custom_step,

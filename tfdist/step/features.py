@@ -5,7 +5,7 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.capabilities import accumulates, needs_all_gradients, scales_loss, sparsifies
+from tfdist._compat.optimizers.capabilities import needs_all_gradients, scales_loss, sparsifies
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist.compatibility import Feature, Features
 from tfdist.step.runner import runner_of
@@ -17,7 +17,6 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
         return {}
     all_nested = list(nested(optimizer))
     in_use = {
-        Feature.ACCUMULATION: accumulates(optimizer),
         Feature.DGC: sparsifies(optimizer),
         Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
         Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),
