@@ -169,7 +169,7 @@ def cost_model() -> Figures:
         for setting, ms in each["measured_ms"].items():
             errors.setdefault(groups.get(setting, "others"), []).append(100 * (each["predicted_ms"][setting] / ms - 1))
     for group, percents in errors.items():
-        yield f"advice.{group}", span(percents, "+.0f")
+        yield f"advice.{group}", span([round(each) for each in percents], "+.0f")
     yield "advice.rounds", str(min(len(each["times_ms"]["default"]) for each in found.values()))
     for setting in ("default", "int8"):
         yield f"advice.{setting}_step", f"{found['tapered, 2000 Mbit/s']['measured_ms'][setting]:.0f}"
