@@ -5,7 +5,6 @@ import pathlib
 import signal
 import subprocess
 import sys
-import time
 
 import keras
 import numpy as np
@@ -17,13 +16,12 @@ from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
 from tests.references import once
 from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
-from tests.sharding.test_redundant import fall_behind, killed_after
+from tests.sharding.test_redundant import fall_behind, killed_after, replaced_by_a_joining_worker
 from tests.sharding.test_weight_sharding import sharding
 from tests.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import read_copy, training_variables_of
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence, StepDecay
-from tfdist.cluster.launch import JOINING
 from tfdist.errors import StateLostError
 from tfdist.sharding.weights.weight_sharding import sharded_among
 
@@ -107,25 +105,15 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
 
 @on_ranks(Layout(2, 1, "tensorflow", lost=(0, 1), most=3))
 def test_a_worker_joins_and_takes_over_from_preempted_ranks():
-    strategy, is_joining, ready = sharding(), JOINING in os.environ, pathlib.Path("ready")
-    if is_joining:
-        recovery = strategy.extended.runner.recovery
-        recovery.join = lambda join=recovery.join: ready.touch() or join()
-
-    def disturb(epoch, logs):
-        while epoch == 1 and not ready.exists():
-            time.sleep(0.1)
-        time.sleep(0.5 * (strategy.size == 2))
-        if epoch == 4 and not is_joining:
-            assert strategy.size == 3
-            os.kill(os.getpid(), signal.SIGTERM)
+    strategy = sharding()
+    disturbance = replaced_by_a_joining_worker(strategy)
 
     def decaying(*callbacks):  # rescales the velocities, before and after the join
         return train(StepDecay({1: 0.5, 3: 0.5, 5: 0.5}), *callbacks, epochs=6, validates=True)
 
     try:
         with strategy.scope():
-            found = decaying(Shares(), keras.callbacks.LambdaCallback(disturb))
+            found = decaying(Shares(), disturbance)
     except SystemExit:
         os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
     assert strategy.size == 1

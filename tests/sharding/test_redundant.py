@@ -88,9 +88,9 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
     assert_trained_as_in_one_process(model, "by Keras", epochs=3)
 
 
-@on_ranks(Layout(2, 2, "tensorflow", lost=(0, 1), most=3))
-def test_a_worker_joins_and_takes_over_from_preempted_ranks():
-    strategy, is_joining, ready = HierarchicalStrategy(shard_optimizer=True), JOINING in os.environ, pathlib.Path("ready")
+def replaced_by_a_joining_worker(strategy):
+    """A callback that waits for a third worker, and later preempts the first two."""
+    is_joining, ready = JOINING in os.environ, pathlib.Path("ready")
     if is_joining:
         recovery = strategy.extended.runner.recovery
         recovery.join = lambda join=recovery.join: ready.touch() or join()
@@ -103,9 +103,17 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
             assert strategy.size == 3
             os.kill(os.getpid(), signal.SIGTERM)
 
+    return keras.callbacks.LambdaCallback(disturb)
+
+
+@on_ranks(Layout(2, 2, "tensorflow", lost=(0, 1), most=3))
+def test_a_worker_joins_and_takes_over_from_preempted_ranks():
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    disturbance = replaced_by_a_joining_worker(strategy)
+
     try:
         with strategy.scope():
-            model = train_accumulating("averaged", [Holders(), keras.callbacks.LambdaCallback(disturb)], epochs=6)
+            model = train_accumulating("averaged", [Holders(), disturbance], epochs=6)
     except SystemExit:
         os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
     assert strategy.size == 1
