@@ -18,6 +18,7 @@ class Feature(enum.Enum):
     ASYNC_PIPELINE = "an asynchronous pipeline schedule"
     BACKGROUND_SYNC = "`fragments` or `BoundedStaleness`"
     CUSTOM_STEP = "a custom `train_step` or `compute_loss`"
+    CUSTOM_SYNC = "a custom sync policy"
     DGC = "`DGC`"
     EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
@@ -43,7 +44,6 @@ class Feature(enum.Enum):
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
-    STATEFUL_SYNC = "a custom sync policy"
     SYNC = "`sync`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
@@ -80,7 +80,7 @@ CONFLICTS = (
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
     _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
-    _conflict("ELASTIC STATEFUL_SYNC", "the state or data that a lost rank held cannot be recovered"),
+    _conflict("ELASTIC CUSTOM_SYNC", "the state or data that a lost rank held cannot be recovered"),
     _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
     _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
     _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),

@@ -18,7 +18,7 @@ class Sync:
     @property
     def features(self) -> Features:
         """What these settings are in the table of `tfdist.compatibility`."""
-        return dict.fromkeys((Feature.SYNC, Feature.RANK_SYNC, Feature.STATEFUL_SYNC), type(self).__name__)
+        return dict.fromkeys((Feature.SYNC, Feature.RANK_SYNC, Feature.CUSTOM_SYNC), type(self).__name__)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Sync) and self.get_config() == other.get_config()

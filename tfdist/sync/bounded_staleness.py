@@ -77,4 +77,4 @@ class BoundedStaleness(Sync):
     @property
     def features(self) -> Features:
         own = dict.fromkeys((Feature.BACKGROUND_SYNC, Feature.STALE_GRADIENTS), type(self).__name__)
-        return {**super().features, **own, Feature.STATEFUL_SYNC: None}
+        return {**super().features, **own, Feature.CUSTOM_SYNC: None}

@@ -86,5 +86,5 @@ class FederatedAveraging(Sync):
             **super().features,
             Feature.FEDERATED: True,
             Feature.RANK_CLIENTS: self.clients is None,
-            Feature.STATEFUL_SYNC: None,
+            Feature.CUSTOM_SYNC: None,
         }

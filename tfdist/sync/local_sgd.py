@@ -76,5 +76,5 @@ class LocalSGD(Sync):
             **super().features,
             Feature.BACKGROUND_SYNC: self.fragments > 1 and f"fragments={self.fragments}",
             Feature.RANK_SYNC: self.scope == "ranks" and type(self).__name__,
-            Feature.STATEFUL_SYNC: None,
+            Feature.CUSTOM_SYNC: None,
         }
