@@ -22,6 +22,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import FORMAT, READABLE_FORMATS
 from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.pipeline_migration import migrate_pipeline
 from tfdist.state.placement import saved_by
 from tfdist.state.training_state import build_optimizer, signature, training_variables, variables_of_optimizer
 
@@ -43,6 +44,9 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
             directory=str(directory),
             model=type(model).__name__,
         )
+    if about["format"] <= 3:
+        checkpoint = migrate_pipeline(checkpoint, model)
+        about = checkpoint.about
     is_current = about["format"] > 2
     saved, own = about["model"] if is_current else _upgrade_signature(about["model"], model), signature(model)
     if saved != own:

@@ -191,7 +191,7 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
 def signature(model: keras.Model) -> list[str]:
     """The optimizer classes, and the names and shapes of the variables, that a checkpoint must match."""
     names = [type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)]
-    return [*names, *(name_and_shape(unwrap(variable)) for variable in _keras_variables(model))]
+    return [*names, *(name_and_shape(unwrap(variable)) for variable in saved_variables(model))]
 
 
 def build_optimizer(model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None) -> None:
@@ -202,7 +202,7 @@ def build_optimizer(model: keras.Model, optimizer: keras.optimizers.Optimizer | 
 
 def training_variables(model: keras.Model) -> list[tf.Variable]:
     """The TensorFlow variables of a model and its optimizers, without those of metrics."""
-    found = [*map(unwrap, _keras_variables(model))]
+    found = [*map(unwrap, saved_variables(model))]
     for optimizer in optimizers_of(model):
         found += variables_of_optimizer(optimizer)
     return list({id(variable): variable for variable in found}.values())
@@ -228,7 +228,8 @@ def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> li
     return [indices[key] for key in variable_keys(optimizer)]
 
 
-def _keras_variables(model: keras.Model) -> list[keras.Variable]:
+def saved_variables(model: keras.Model) -> list[keras.Variable]:
+    """The variables of a model that a checkpoint holds, in its order."""
     if not KERAS_3:
         return list(model.weights)
     metrics = {id(variable) for variable in model.metrics_variables}
