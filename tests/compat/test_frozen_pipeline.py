@@ -32,6 +32,17 @@ def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
     assert "may have trained frozen weights" in caplog.text
 
 
+def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_path):
+    (path,) = unpack("frozen_pipeline/1.0.0", tmp_path).glob("*.tfdist")
+    last = [weight.numpy() for weight in frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2))]
+    with np.load(path) as file:
+        arrays = dict(file) | {f"last{index}": 2 * file[f"v{index}"] for index in range(len(last))}
+    with path.open("wb") as file:
+        np.savez(file, **arrays)
+    for found, expected in zip(frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2)), last, strict=True):
+        np.testing.assert_array_equal(found.numpy(), 2 * expected)
+
+
 def test_it_is_refused_for_another_optimizer(tmp_path):
     with pytest.raises(CheckpointError, match="another model or optimizer"):
         frozen_pipeline.train(unpack("frozen_pipeline/1.0.0", tmp_path), 3, cases.sgd)

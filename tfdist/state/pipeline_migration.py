@@ -51,7 +51,8 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
         initial = pool.submit(_initial_state, model.optimizer, model.trainable_variables, about["format"]).result()
     arrays = {name: array for name, array in checkpoint.arrays.items() if not VARIABLE_KEY.fullmatch(name)}
     classes, described = about["model"][: -len(variables)], about["model"][-len(variables) :]
-    count = len(checkpoint.arrays) - len(arrays)
+    final = [name for name in checkpoint.arrays if name.startswith("last")]  # the weights that `EarlyStopping` has restored
+    count = len(checkpoint.arrays) - len(arrays) - len(final)
     if count == len(current) + len(initial) != len(old_keys):  # the script also froze them in the clone
         return checkpoint
     if count != len(old_keys) or len(described) != len(current):
@@ -64,6 +65,8 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
             arrays[f"{placement.key}{index}"] = checkpoint.arrays[name]
         else:
             arrays[f"v{index}"] = initial[key].numpy()
+    for index, weight in enumerate(model.weights if final else ()):
+        arrays[f"last{index}"] = checkpoint.arrays[f"last{index if KERAS_3 else positions[id(weight)]}"]
     if group_of(model.distribute_strategy).rank == 0:
         _log.warning(
             "This checkpoint is from a tfdist whose pipelines ignored `trainable` inside a layer, so it may have trained frozen "
