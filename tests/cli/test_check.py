@@ -74,6 +74,13 @@ def test_one_rank_alone():
     assert (found["ranks"], found["sum_is_right"], found["sums_by"], found["bytes_per_s"]) == (1, True, "nothing", 0)
 
 
+def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
+    communicator = create_communicator("local")
+    monkeypatch.setattr(communicator.backend, "name", "tcp")
+    found = probe(communicator)
+    assert (found["engine"], found["sums_by"]) == ("tensorflow", "TCP")
+
+
 def test_a_wrong_all_reduce_is_detected(monkeypatch):
     communicator = create_communicator("local")
     monkeypatch.setattr(communicator.backend, "all_reduce", lambda tensors, name: [tensor + 1e-3 for tensor in tensors])

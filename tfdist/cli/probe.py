@@ -38,7 +38,7 @@ class Interface(TypedDict):
 class ProbeResult(TypedDict):
     """The outcome of the probe; the keys appear in `tfdist check --json`."""
 
-    engine: str  # the backend
+    engine: str  # the backend; TCP is "tensorflow", which scripts have read here since 1.0.0
     sums_by: str  # the library beneath it
     ranks: int
     sum_is_right: bool
@@ -70,7 +70,7 @@ def probe(communicator: Communicator, strategy: "HierarchicalStrategy | None" = 
     line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
     lines = control.all_gather_array(line).tobytes().splitlines()
     return {
-        "engine": backend.name,
+        "engine": "tensorflow" if backend.name == "tcp" else backend.name,
         "sums_by": "NCCL" if strategy and "(NCCL)" in strategy.gradient_path else _library(backend.name),
         "ranks": control.size,
         "sum_is_right": is_right,
