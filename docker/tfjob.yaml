@@ -1,5 +1,6 @@
 # Two workers on Kubernetes, started by Kubeflow's training operator (kubeflow.org/v1), which gives each a TF_CONFIG:
 #
+#   kubectl create secret generic tfdist --from-literal=key=$(openssl rand -hex 32)
 #   kubectl apply -f docker/tfjob.yaml
 #   kubectl logs -f tfdist-worker-0
 #
@@ -39,6 +40,8 @@ spec:
                 - {name: TFDIST_START_TIMEOUT_S, value: "900"}
                 # With GPUs, TensorFlow listens too.
                 - {name: TFDIST_COLLECTIVE_PORT, value: "2223"}
+                # Without it, whoever reaches a worker can impersonate a rank: see SECURITY.md.
+                - {name: TFDIST_KEY, valueFrom: {secretKeyRef: {name: tfdist, key: key, optional: true}}}
               ports:
                 - {name: tfjob-port, containerPort: 2222}
                 - {name: collectives, containerPort: 2223}

@@ -158,12 +158,13 @@ def test_scripts_are_bash(script):
 def test_the_slurm_script_starts_one_process_a_task(tmp_path):
     """With a stand-in for srun, since there is no Slurm here."""
     stand_in = tmp_path / "srun"
-    stand_in.write_text('#!/bin/sh\necho "$@" "PATH=$PATH"\n')
+    stand_in.write_text('#!/bin/sh\necho "$@" "PATH=$PATH" "${#TFDIST_KEY}"\n')
     stand_in.chmod(0o755)
     environ = {"PATH": f"{tmp_path}:/usr/bin:/bin", "TFDIST_ENVIRONMENT": "/shared/environment"}
     words = ["bash", str(DOCKER / "slurm.sbatch"), "train.py", "--epochs", "3"]
     output = subprocess.run(words, env=environ, capture_output=True, text=True, check=True).stdout
     assert output.startswith("--label --cpu-bind=none python train.py --epochs 3 PATH=/shared/environment/bin:")
+    assert int(output.split()[-1]) >= 32  # the length of the job key
 
 
 @pytest.mark.parametrize(("srun", "requeues"), [("exit 75", True), ("exit 1", False), ("kill $PPID; sleep 0.1; exit 75", False)])
