@@ -80,12 +80,13 @@ CONFLICTS = (
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
     _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
-    _conflict("ELASTIC CUSTOM_SYNC", "the state or data that a lost rank held cannot be recovered"),
+    _conflict("ELASTIC CUSTOM_SYNC", "tfdist cannot recover a custom policy's state from a lost rank"),
     _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
     _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
     _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
     _conflict(
-        "BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND", "its own all-reduce cannot run concurrently with other collectives"
+        "BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND",
+        "the backend's all-reduce cannot run concurrently with other collectives",
     ),
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
