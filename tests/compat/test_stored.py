@@ -10,7 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.compat import cases
+from tests.compat import cases, feature_cases
 from tests.compat.releases import archive, RELEASES, unpack
 from tests.harness import Layout, on_ranks
 from tfdist.errors import CheckpointError
@@ -68,6 +68,17 @@ def test_checkpoints_of_two_ranks_resume():
             assert_resumes(release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}"))
     for number in range(4, FORMAT + 1):
         assert_resumes(f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}"))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_state_of_each_feature_resumes():
+    rank = tfdist.HierarchicalStrategy().rank
+    for release in RELEASES[1:]:
+        folder = unpack(f"features/{release}", f"{release}-{rank}")
+        for name in feature_cases.FEATURES:
+            found = feature_cases.train(name, folder / name, 3)
+            assert found["epochs"] == [2]
+            assert_close(found, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}")
 
 
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):

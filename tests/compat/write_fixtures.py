@@ -13,6 +13,8 @@ It needs mpirun. Each run writes fixtures/VERSION-kerasN.zip:
     api.json             the public names, with their parameters (Keras 3 only)
     network.json         what `tfdist plan --save-network` has measured (Keras 3 only)
 
+Since 1.0.0 it also writes fixtures/features/VERSION-kerasN.zip, with such a folder and outcome for each of feature_cases.py.
+
 A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with a training whose ranks have shards:
 
     mpirun -np 2 python tests/compat/write_fixtures.py --format EMPTY_FOLDER
@@ -57,6 +59,22 @@ def write_checkpoints(out, ranks, only=None):
     return shared.is_chief
 
 
+def write_features(out, is_chief):
+    import tfdist
+    from tests.compat import feature_cases
+
+    for name in feature_cases.FEATURES:
+        folder, copy = out / name, out.parent / "resumed features" / name
+        feature_cases.train(name, folder, 2)
+        if is_chief:
+            shutil.copytree(folder, copy)
+        outcome = feature_cases.train(name, copy, 3)
+        if is_chief:
+            folder.with_suffix(".json").write_text(json.dumps(outcome))
+    if is_chief:
+        shutil.make_archive(str(FIXTURES / "features" / f"{tfdist.__version__}-keras{KERAS}"), "zip", out)
+
+
 def write_format(out):
     from tfdist.state.checkpoint_file import FORMAT
 
@@ -79,8 +97,10 @@ def write_in_release(out, checkout, ranks):
     import tfdist
 
     assert pathlib.Path(tfdist.__file__).is_relative_to(out.parent), f"{tfdist.__file__} is not that of the release"
-    write_checkpoints(out, ranks)
+    is_chief = write_checkpoints(out, ranks)
     if ranks > 1:
+        if tfdist.__version__ != "0.1.0":
+            write_features(out.parent / "features", is_chief)
         return
     write_models(out)
     if KERAS == "3":
@@ -95,6 +115,7 @@ def main(checkout):
         work = pathlib.Path(temporary)
         shutil.copytree(checkout / "tfdist", work / "tfdist")
         shutil.copytree(checkout / "callbacks", work / "tfdist" / "callbacks")
+        (work / "tests").symlink_to(FIXTURES.parents[1])
         (out := work / "out").mkdir()
         path = os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ["PATH"]])
         environ = os.environ | {"PYTHONPATH": temporary, "PATH": path}
