@@ -11,7 +11,7 @@ from tfdist.cli.app import app
 from tfdist.cli.sources.gradients import gradient_bytes, gradient_shapes
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import create_communicator
-from tfdist.comm.backends.p2p.measure import measure_network
+from tfdist.comm.backends.p2p import measure
 
 NETWORK = {
     "inside": {"latency_s": 1e-5, "bytes_per_s": 1e10},
@@ -153,7 +153,7 @@ def test_the_gradients_of_a_model(tmp_path):
 @on_ranks(Layout(2, launcher="mpi"))
 def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     communicator = create_communicator()
-    network = measure_network(communicator, Topology(("a", "a"), (1, 1)))
+    network = measure.measure_network(communicator, Topology(("a", "a"), (1, 1)))
     assert network.inside == network.across
     assert 1e-7 < network.inside.latency_s < 0.05
     assert 1e6 < network.inside.bytes_per_s < 1e12
@@ -219,3 +219,10 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
             assert "per exchange was measured" in text
             assert "model.compile(optimizer=tfdist.optimizers.DGC(flush_momentum=True))" in text
             assert "…" not in text
+
+
+def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infinitely_fast(monkeypatch):
+    times_s = iter([0.006, 0.004])
+    monkeypatch.setattr(measure, "_exchange", lambda *_: None)
+    monkeypatch.setattr(measure, "_slowest_s", lambda *_: next(times_s))
+    assert measure._measure_link(None, None, []).bytes_per_s == pytest.approx(2**22 / 0.004)

@@ -49,7 +49,8 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
 def _measure_link(control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]]) -> Link:
     latency_s = _slowest_s(control, _exchange(control, runner, pairs, 1))
     time_s = _slowest_s(control, _exchange(control, runner, pairs, _LONG))
-    return Link(latency_s, 4 * _LONG / max(time_s - latency_s, 1e-9))
+    # On a busy machine the short message may be the slower one; then the long one alone bounds the bandwidth.
+    return Link(latency_s, 4 * _LONG / (time_s - latency_s if time_s > latency_s else time_s))
 
 
 def _exchange(control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]], length: int) -> Callable[[], None]:
