@@ -1,7 +1,7 @@
 """What an earlier release has stored opens, and training resumes from it as it did in that release."""
 
 import json
-import logging
+import logging.handlers
 import pathlib
 
 import keras
@@ -73,12 +73,14 @@ def test_checkpoints_of_two_ranks_resume():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_state_of_each_feature_resumes():
     rank = tfdist.HierarchicalStrategy().rank
+    tf.get_logger().addHandler(logged := logging.handlers.BufferingHandler(10**6))
     for release in RELEASES[1:]:
         folder = unpack(f"features/{release}", f"{release}-{rank}")
         for name in feature_cases.FEATURES:
             found = feature_cases.train(name, folder / name, 3)
             assert found["epochs"] == [2]
             assert_close(found, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}")
+    assert not [record.getMessage() for record in logged.buffer if "AutoGraph" in record.getMessage()]
 
 
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):

@@ -271,6 +271,7 @@ class Executor(Sequencer):
         )
         return [own if value is None else value for value, own in zip(found, values, strict=True)]
 
+    @tf.autograph.experimental.do_not_convert  # in an update of Keras 2, it would warn of the generator
     def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
         dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
         chunks = Chunks(values, dtypes, owners, self._fusion_bytes, self._owner_reducer.size)
