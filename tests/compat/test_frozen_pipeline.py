@@ -1,12 +1,18 @@
 """The checkpoint of a pipeline that ignored `trainable` resumes, and each weight keeps its own optimizer state."""
 
+import keras
 import numpy as np
 import pytest
 import tensorflow as tf
 
 from tests.compat import cases, frozen_pipeline
 from tests.compat.releases import unpack
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import CheckpointError
+from tfdist.pipeline import PipelineModel
+from tfdist.state.checkpoint_formats import adapt
+from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.training_state import build_optimizers, signature, training_variables
 
 
 def plain_weights():
@@ -41,6 +47,45 @@ def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_pa
         np.savez(file, **arrays)
     for found, expected in zip(frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2)), last, strict=True):
         np.testing.assert_array_equal(found.numpy(), 2 * expected)
+
+
+class Constant(keras.optimizers.schedules.LearningRateSchedule):
+    """Has no config."""
+
+    def __call__(self, step):
+        return 0.1
+
+
+OPTIMIZERS = {
+    "ema": lambda: keras.optimizers.Adam(Constant(), use_ema=True),
+    "adafactor": keras.optimizers.Adafactor,
+    "other": lambda: keras.optimizers.Muon(exclude_layers=["last/kernel"]) if KERAS_3 else keras.optimizers.legacy.Adam(Constant()),
+    **cases.OPTIMIZERS,
+}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_the_state_of_any_optimizer_is_renumbered(name):
+    def built(network):
+        model = PipelineModel(network, ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+        model.model.get_layer("first").trainable = False
+        build_optimizers(cases.compiled(model, OPTIMIZERS[name]()), Checkpoint({}, {}))
+        return model
+
+    old, new = built(frozen_pipeline.network()), built(frozen_pipeline.with_changes(frozen_pipeline.network()))
+    arrays = {f"v{index}": np.full(each.shape, index + 1.0) for index, each in enumerate(training_variables(old))}
+    arrays |= {"kept own 0/0, 64 bytes/rest": np.ones(16), "kept v 0/steps": np.ones(())}
+    migrated = adapt(Checkpoint({"format": 3, "model": signature(old)}, arrays), new, "")
+    shapes = {f"v{index}": tuple(each.shape) for index, each in enumerate(training_variables(new))}
+    assert migrated.shapes == shapes | {"kept v 0/steps": ()}
+    if name == "ema":
+        for index, variable in enumerate(training_variables(new)):
+            variable.assign(tf.cast(migrated.arrays[f"v{index}"], variable.dtype))
+        unfrozen = new.model.get_layer("block").parts[-1].kernel
+        saved = unfrozen.numpy()
+        new.optimizer.finalize_variable_values(new.trainable_variables)
+        np.testing.assert_array_equal(unfrozen.numpy(), saved)
+        assert isinstance(new.optimizer._learning_rate, Constant)
 
 
 def test_it_is_refused_for_another_optimizer(tmp_path):
