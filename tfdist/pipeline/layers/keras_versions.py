@@ -45,6 +45,9 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
                 # A layer in half precision reads its variable in that type.
                 attributes[name] = tf.cast(weight, layer.compute_dtype) if hasattr(found, "_should_cast") else weight
                 attributes[name].tfdist_variable = found
+        if "_losses" in attributes:  # in a wrapped function, `add_loss` appends to the tensors of earlier traces
+            changed.append((attributes, "_losses", attributes["_losses"]))
+            attributes["_losses"] = []
         losses = attributes.get("_callable_losses")
         if losses:
             changed.append((attributes, "_callable_losses", losses))
@@ -65,6 +68,8 @@ def _loss_with(loss: object, values: dict[int, tf.Tensor]) -> object:
 
 def loss_of(model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weight: object, extra: tf.Tensor) -> tf.Tensor:
     """The loss of a `PipelineModel`, divided by the number of replicas as Keras does; `extra` is the layers' losses."""
+    if not KERAS_3:  # `compute_loss` also updates the loss metric, and a mean over no samples is NaN
+        extra = tf.where(tf.shape(outputs[0])[0] > 0, extra, tf.zeros_like(extra))
     model._extra_losses = [extra]
     try:
         return model.compute_loss(None, y, outputs_like(model.model, outputs), sample_weight)
