@@ -9,6 +9,7 @@ from tests.compat import cases, frozen_pipeline
 from tests.compat.releases import unpack
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import CheckpointError
+from tfdist.optimizers import GlobalClip
 from tfdist.pipeline import PipelineModel
 from tfdist.state.checkpoint_formats import adapt
 from tfdist.state.checkpoint_reader import Checkpoint
@@ -61,7 +62,26 @@ OPTIMIZERS = {
     "adafactor": keras.optimizers.Adafactor,
     "other": lambda: keras.optimizers.Muon(exclude_layers=["last/kernel"]) if KERAS_3 else keras.optimizers.legacy.Adam(Constant()),
     **cases.OPTIMIZERS,
+    "global_clip": lambda: GlobalClip(cases.sgd(), clipnorm=0.3),  # the global norm depends on what is frozen
 }
+
+
+def numbered(model):
+    """The arrays of a checkpoint in which each variable has a value of its own."""
+    return {f"v{index}": np.full(each.shape, index + 1.0) for index, each in enumerate(training_variables(model))}
+
+
+def load(model, arrays):
+    for index, variable in enumerate(training_variables(model)):
+        variable.assign(tf.cast(arrays[f"v{index}"], variable.dtype))
+
+
+def after_updates(model):
+    """The weights that are trainable with and without the changes, after updates that depend on their optimizer state."""
+    for _ in range(2):
+        model.optimizer.apply_gradients([(tf.constant(cases.wave(tuple(w.shape), 1)), w) for w in model.trainable_variables])
+    layers = [model.model.get_layer("block").parts[2], model.model.get_layer("last")]
+    return np.concatenate([weight.ravel() for layer in layers for weight in layer.get_weights()])
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -73,19 +93,49 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         return model
 
     old, new = built(frozen_pipeline.network()), built(frozen_pipeline.with_changes(frozen_pipeline.network()))
-    arrays = {f"v{index}": np.full(each.shape, index + 1.0) for index, each in enumerate(training_variables(old))}
-    arrays |= {"kept own 0/0, 64 bytes/rest": np.ones(16), "kept v 0/steps": np.ones(())}
+    arrays = numbered(old) | {"kept own 0/0, 64 bytes/rest": np.ones(16), "kept v 0/steps": np.ones(())}
     migrated = adapt(Checkpoint({"format": 3, "model": signature(old)}, arrays), new, "")
     shapes = {f"v{index}": tuple(each.shape) for index, each in enumerate(training_variables(new))}
     assert migrated.shapes == shapes | {"kept v 0/steps": ()}
-    if name == "ema":
-        for index, variable in enumerate(training_variables(new)):
-            variable.assign(tf.cast(migrated.arrays[f"v{index}"], variable.dtype))
+    load(old, arrays)
+    load(new, migrated.arrays)
+    if name != "ema":
+        np.testing.assert_allclose(after_updates(new), after_updates(old), rtol=1e-6, equal_nan=False)
+    else:
         unfrozen = new.model.get_layer("block").parts[-1].kernel
         saved = unfrozen.numpy()
         new.optimizer.finalize_variable_values(new.trainable_variables)
         np.testing.assert_array_equal(unfrozen.numpy(), saved)
         assert isinstance(new.optimizer._learning_rate, Constant)
+
+
+@pytest.mark.parametrize("repeated", [(), (0,), (3,), (0, 3)])
+def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
+    """Part 0 is frozen and part 3 unfrozen, so that the file need not show which were trained."""
+
+    def change(network, indices):
+        for index in indices:
+            network.get_layer("block").parts[index].trainable = index == 3
+        return network
+
+    def built(changed):
+        model = PipelineModel(change(frozen_pipeline.network(), changed), ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+        change(model.model, repeated)
+        build_optimizers(cases.compiled(model, cases.sgd()), Checkpoint({}, {}))
+        return model
+
+    def state(model):
+        """Each weight's first element, and that of its momentum."""
+        momentums = dict(zip(map(id, model.trainable_variables), model.optimizer.momentums, strict=True))
+        return [
+            (weight.numpy().flat[0], momentums[id(weight)].numpy().flat[0] if id(weight) in momentums else 0)
+            for weight in frozen_pipeline.weights(model.model)
+        ]
+
+    old, new = built(()), built((0, 3))
+    load(old, numbered(old))
+    load(new, adapt(Checkpoint({"format": 3, "model": signature(old)}, numbered(old)), new, "").arrays)
+    assert state(new) == [(weight, 0 if index in (2, 3) else momentum) for index, (weight, momentum) in enumerate(state(old))]
 
 
 def test_it_is_refused_for_another_optimizer(tmp_path):

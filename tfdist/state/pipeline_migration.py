@@ -10,9 +10,7 @@ import collections
 import concurrent.futures
 import contextlib
 import logging
-import weakref
-from collections.abc import Hashable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Hashable, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -26,53 +24,32 @@ from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.placement import saved_by
+from tfdist.state.plain_clone import plain_clone_of
 from tfdist.state.training_state import saved_variables, VARIABLE_KEY, variables_of_optimizer, with_dtype
 
 _log = logging.getLogger(__name__)
 _PREFIX = "tfdist_weight"
 
 
-class _Clone(NamedTuple):
-    """The ids of a plain clone's variables in order, of the trainable ones, and of those that the original trains."""
-
-    variables: list[int]
-    trainable: set[int]
-    intended: set[int]
-
-
-_clones: weakref.WeakKeyDictionary[keras.Model, _Clone] = weakref.WeakKeyDictionary()
-
-
-@contextlib.contextmanager
-def recording_variables(clone: keras.Model) -> Iterator[None]:
-    """Remembers the variables of a plain clone, if the block freezes or unfreezes any."""
-    variables, trainable = list(map(id, saved_variables(clone))), set(map(id, clone.trainable_variables))
-    yield
-    if trainable != (intended := set(map(id, clone.trainable_variables))):
-        _clones[clone] = _Clone(variables, trainable, intended)
-
-
 def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     """Renumbers a checkpoint of format 2 or 3 for the weights that are trainable now; returns that of any other model as it is."""
-    clone = next((_clones[layer] for layer in model.layers if layer in _clones), None)
+    clone = plain_clone_of(model)
     about, saved, current = checkpoint.about, checkpoint.arrays, {id(each): each for each in saved_variables(model)}
-    if clone is None or current.keys() != set(clone.variables):
+    if clone is None:
         return checkpoint
     values = {key: saved[saved_by(saved, index)[0]] for index, key in enumerate(clone.variables)}
     if any(values[key].shape != tuple(variable.shape) for key, variable in current.items()):
         return checkpoint
-    now = list(map(id, model.trainable_variables))
-    trained = clone.trainable - (clone.intended - set(now)) | (set(now) - clone.intended)  # changes to the clone itself did apply
 
     def initial_state(weights: Sequence[int]) -> dict[Hashable, tf.Variable]:
         pairs = [(current[key], values[key]) for key in weights]
         with concurrent.futures.ThreadPoolExecutor(1) as pool:  # a new thread is outside the strategy's scope
             return pool.submit(_initial_state, model.optimizer, pairs, about["format"]).result()
 
-    old_keys = [*clone.variables, *initial_state([key for key in clone.variables if key in trained])]
-    initial = initial_state(now)
+    old_keys = [*clone.variables, *initial_state(clone.trainable)]
+    initial = initial_state(list(map(id, model.trainable_variables)))
     count = sum(bool(VARIABLE_KEY.fullmatch(name)) and not name.startswith("last") for name in saved)
-    if count == len(current) + len(initial) != len(old_keys):  # the script also froze them in the clone
+    if count == len(current) + len(initial) != len(old_keys):  # the script that saved it froze them in the clone
         return checkpoint
     classes, described = about["model"][: -len(current)], about["model"][-len(current) :]
     if count != len(old_keys) or len(described) != len(current):

@@ -19,7 +19,7 @@ from tfdist._compat.variables import copies, finalize_layers, first_copy, unwrap
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.cloning import clone, Placement, refuse_sharing, sublayers
 from tfdist.pipeline.layers.graph import graph_of
-from tfdist.state.pipeline_migration import recording_variables
+from tfdist.state.plain_clone import recording_trainable
 
 _STATE = (keras.layers.Layer, tf.Variable, *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()))
 # What all layers have and users may change, under the names of Keras 3 and Keras 2.
@@ -34,7 +34,7 @@ def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: 
     """Copies a model, creating each layer's variables on the device that `devices` gives for its name."""
     copied = clone(model, devices, placing_on)
     _match_losses(model, copied)
-    with recording_variables(copied):
+    with recording_trainable(copied):
         for layer, copy in _top_level_pairs(model, copied):
             with placing_on(devices[layer.name]):
                 _transfer(layer, copy)

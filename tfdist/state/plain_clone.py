@@ -1,0 +1,91 @@
+"""Which weights a pipeline trained up to 1.0.0: those of a plain clone, with the changes that the script made to the clone."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple, Protocol
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
+from tfdist.state.training_state import saved_variables
+
+
+class _Freezable(Protocol):
+    """What decides whether Keras lists a weight as trainable: the variable in Keras 3, its layers in Keras 2."""
+
+    _trainable: bool
+
+
+class PlainClone(NamedTuple):
+    """The ids of its variables and of the trainable ones, each in Keras's order."""
+
+    variables: list[int]
+    trainable: list[int]
+
+
+class _Record(NamedTuple):
+    """The ids of a plain clone's variables, and by id its `trainable` flags that the original's have replaced."""
+
+    variables: set[int]
+    flags: dict[int, bool]
+
+
+_records: weakref.WeakKeyDictionary[keras.Model, _Record] = weakref.WeakKeyDictionary()
+
+
+@contextlib.contextmanager
+def recording_trainable(clone: keras.Model) -> Iterator[None]:
+    """Remembers the `trainable` flags of a plain clone that the block changes."""
+    variables, before = saved_variables(clone), _flags(clone)
+    yield
+    if changed := dict(before.items() - _flags(clone).items()):
+        _records[clone] = _Record(set(map(id, variables)), changed)
+        patch_trainable()
+
+
+def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
+    """None if it had the same trainable variables, or other variables altogether, as before LoRA was added."""
+    clone = next((layer for layer in pipeline.layers if layer in _records), None)
+    if clone is None or _records[clone].variables != set(map(id, saved_variables(pipeline))):
+        return None
+    flags = _flags(clone)
+    try:
+        _set_flags(clone, flags | _records[clone].flags)
+        plain = _variables(pipeline)
+    finally:
+        _set_flags(clone, flags)
+    return None if plain == _variables(pipeline) else plain
+
+
+@patch("Setting `trainable` to the value that it has leaves no trace, but did change what a pipeline trained up to 1.0.0.")
+def patch_trainable(patch: Patch) -> None:
+    """Forgets the recorded flags that a script sets."""
+
+    def set_trainable(original: property, target: keras.layers.Layer | keras.Variable, value: bool) -> None:
+        original.__set__(target, value)
+        for each in [target] if KERAS_3 else _freezable(target):
+            for record in _records.values():
+                record.flags.pop(id(each), None)
+
+    for owner in (keras.Variable,) if KERAS_3 else (keras.layers.Layer, keras.layers.BatchNormalization):
+        patch.set(owner, "trainable", owner.trainable.setter(functools.partial(set_trainable, owner.trainable)))
+
+
+def _variables(model: keras.Model) -> PlainClone:
+    return PlainClone(list(map(id, saved_variables(model))), list(map(id, model.trainable_variables)))
+
+
+def _freezable(layer: keras.layers.Layer) -> list[_Freezable]:
+    return list(layer.variables if KERAS_3 else layer._flatten_layers())
+
+
+def _flags(model: keras.Model) -> dict[int, bool]:
+    return {id(each): each._trainable for each in _freezable(model)}
+
+
+def _set_flags(model: keras.Model, flags: Mapping[int, bool]) -> None:
+    for each in _freezable(model):
+        each._trainable = flags[id(each)]
