@@ -3,14 +3,13 @@
 With such a release installed, `python -m tests.compat.frozen_pipeline` stores its checkpoint after two epochs.
 """
 
-import shutil
 import tempfile
 
 import keras
 
 import tfdist
 from tests.compat import cases
-from tests.compat.write_fixtures import FIXTURES, KERAS
+from tests.compat.write_fixtures import store
 
 
 class Block(keras.layers.Layer):
@@ -70,4 +69,4 @@ def train(folder, epochs, optimizer=adam):
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
         train(temporary, 2)
-        shutil.make_archive(str(FIXTURES / "frozen_pipeline" / f"{tfdist.__version__}-keras{KERAS}"), "zip", temporary)
+        store(temporary, f"frozen_pipeline/{tfdist.__version__}")

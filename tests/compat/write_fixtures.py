@@ -34,6 +34,14 @@ FIXTURES = pathlib.Path(__file__).resolve().parent / "fixtures"
 KERAS = importlib.metadata.version("keras").partition(".")[0]
 
 
+def store(folder, name):
+    """Archives a folder as a fixture. A development build has the last release's version, and must not replace what that wrote."""
+    path = FIXTURES / f"{name}-keras{KERAS}.zip"
+    if path.exists():
+        raise FileExistsError(f"{path} exists. Remove it first, but only if it is not that of a release.")
+    shutil.make_archive(str(path.with_suffix("")), "zip", folder)
+
+
 def write_checkpoints(out, ranks, only=None):
     import cases
     import tensorflow as tf
@@ -72,14 +80,14 @@ def write_features(out, is_chief):
         if is_chief:
             folder.with_suffix(".json").write_text(json.dumps(outcome))
     if is_chief:
-        shutil.make_archive(str(FIXTURES / "features" / f"{tfdist.__version__}-keras{KERAS}"), "zip", out)
+        store(out, f"features/{tfdist.__version__}")
 
 
 def write_format(out):
     from tfdist.state.checkpoint_file import FORMAT
 
     if write_checkpoints(out, 2, only="dgc"):
-        shutil.make_archive(str(FIXTURES / "formats" / f"{FORMAT}-keras{KERAS}"), "zip", out)
+        store(out, f"formats/{FORMAT}")
 
 
 def write_models(out):
@@ -128,7 +136,7 @@ def main(checkout):
             commands.append([*mpirun, sys.executable, "-c", "from tfdist.cli import main; main()", *plan])
         for command in commands:
             subprocess.run(command, cwd=work, env=environ, check=True)
-        shutil.make_archive(str(FIXTURES / f"{version}-keras{KERAS}"), "zip", out)
+        store(out, version)
 
 
 if __name__ == "__main__":
