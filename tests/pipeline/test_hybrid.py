@@ -126,6 +126,18 @@ def test_statistics_are_those_of_all_ranks():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
+def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
+    """The stages are traced once, during the first batch."""
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        layers = [keras.Input((6,)), L.BatchNormalization(momentum=0.0), dense(1, 1)]
+        model = compiled(PipelineModel(keras.Sequential(layers), 1, "gpipe", 1))
+    x, y = some_data(rows=9)
+    samples = tf.data.Dataset.from_tensor_slices((x, y))
+    fit(model, [samples.take(1).batch(8).concatenate(samples.skip(1).batch(8))], batch_size=None, epochs=1)
+    np.testing.assert_allclose(model.unpipelined().layers[0].moving_mean.numpy(), x[1:].mean(0), atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_not_compressed():
     """Between hosts, gradients may be rounded; a variance that is rounded to 0 makes the loss infinite."""
     with pytest.MonkeyPatch.context() as patch:

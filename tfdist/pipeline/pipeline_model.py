@@ -291,11 +291,8 @@ class PipelineModel(keras.Model):
 
     def _create_runner(self, batch: Batch) -> None:
         build_metrics(self, batch)
-        if (step := runner_of(self.distribute_strategy).context.step) and group_of(self.distribute_strategy).is_isolated:
-            step.shards = None  # the stages are traced for all batches, and this one may be empty
-        stages = Stages(self)
-        if step and self._hidden.owners is not None and not group_of(self.distribute_strategy).is_isolated:
-            step.written.clear()  # tracing changed nothing, and other ranks would not join an all-reduce of this stage's statistics
+        with runner_of(self.distribute_strategy).context.tracing_for_later_steps():
+            stages = Stages(self)
         if self.schedule in PLANS:
             self._hidden.runner = MicrobatchRunner(stages, self.microbatches, self.schedule)
         else:

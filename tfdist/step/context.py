@@ -111,6 +111,10 @@ class StepContext:
         """The dense sum of each weighted gradient over this rank's replicas."""
         return self.group.sum_locally([_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients])
 
+    def tracing_for_later_steps(self) -> contextlib.AbstractContextManager[None]:
+        """In here nothing depends on this step's shard, which may be empty, and no variable counts as written in this step."""
+        return contextlib.nullcontext() if self.step is None else self.step.having(shards=None, written={})
+
     def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
         """In here this rank's only replica has this share of the batch; for a step that shards the batch itself."""
         if self.step is None:
