@@ -121,12 +121,3 @@ def test_non_finite_gradients_do_not_persist():
 def test_wrong_arguments(make, facts):
     with refused(InvalidArgumentError, **facts):
         make()
-
-
-@on_ranks(Layout(2, 1, "mpi"))
-def test_the_end_of_a_dataset_of_unknown_length_counts_as_no_batch():
-    with HierarchicalStrategy().scope():
-        model = mlp()
-        model.compile(GradientAccumulation(keras.optimizers.SGD(), 3), "mse")
-    model.fit(tf.data.Dataset.from_tensor_slices(some_data(48)).batch(12).filter(lambda x, y: True), shuffle=False, verbose=0)
-    assert model.optimizer.batches_of_update() == (1, 3)

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.end_of_data import after_batch
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist.comm.process_group import is_ours
 from tfdist.comm.tensors import Gradient
@@ -74,9 +75,7 @@ def accumulate(
     def choose(distribution: tf.distribute.Strategy, values: list[Gradient]) -> None:
         if not are_reduced:
             values = runner_of(distribution).context.for_accumulation(values)  # some layers give NaN on an empty shard
-        # Keras 2 finds the end of a dataset by a step that fails, which must not count as a batch.
-        after = [] if KERAS_3 else tf.nest.flatten(values, expand_composites=True)
-        with tf.control_dependencies([each for each in after if tf.is_symbolic_tensor(each)]):
+        with after_batch(values):
             is_last, batches = next_batch()
         each = distribution.extended.call_for_each_replica
 

@@ -7,6 +7,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
+from tfdist._compat.end_of_data import after_batch
 from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.tensors import Gradient
@@ -78,7 +79,8 @@ class Curvature:
         stepped = [block.kernel for block in seen] if staged is None else staged.stepped
         if not stepped:
             return
-        steps = self.steps()
+        with after_batch([calls[0].inputs for found in uses.values() for calls in found]):
+            steps = self.steps()
         _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
         if not seen:
             return
