@@ -11,7 +11,7 @@ ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test scenario-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -123,6 +123,9 @@ install-test: ## Install a wheel and a git URL in new environments, and train on
 
 newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 minutes; needs the same
 	./tools/newcomer_test.sh
+
+scenario-test: .venv/tested ## Run six user tasks by the manual's commands, about 5 minutes; those on two hosts need root
+	.venv/bin/python -m pytest tests/scenarios/run.py
 
 audit: .venv/tested ## Train each feature through the device backend, and check that on GPUs no gradient would leave them; about 8 minutes
 	.venv/bin/python -m tests.audit

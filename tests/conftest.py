@@ -104,6 +104,7 @@ OLDEST = (
     "sync/test_federated_averaging.py::test_one_batch_each_is_a_step_of_all[mpi-2x1]",
     "sync/test_rounds.py::test_statistics_are_those_of_all_rows[mpi-2x1]",
     "integration/test_batch_shapes.py::test_ragged_and_sparse_predictions[none-1x2]",
+    "data/test_input_kinds.py::test_a_generator_is_not_read_ahead[mpi-2x1]",
     "data/test_python_inputs.py::test_a_pydataset_goes_on_where_it_was[mpi-2x1]",
     "integration/test_metrics.py::test_a_metric_that_adds_sums_gathers_nothing",
     "data/test_per_rank.py::test_each_file_is_read_by_one_rank[mpi-2x1]",

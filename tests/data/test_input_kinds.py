@@ -187,6 +187,20 @@ def test_ranks_read_the_same_batches_of_a_generator():
         np.testing.assert_allclose(np.sqrt(squares), np.rint(np.sqrt(squares)), atol=1e-3)
 
 
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_generator_is_not_read_ahead():
+    """Keras 2 also takes any other iterator, and `class_weight` with either."""
+    with tfdist.HierarchicalStrategy().scope():
+        model = keras.Sequential([keras.Input((1,)), L.Dense(1)])
+        model.compile("sgd", "mse")
+    batch = np.ones((4, 1), "float32"), np.zeros((4, 1), "float32")
+    cases = [(iter, {})] if KERAS_3 else [(iter, {}), (itertools.chain, {}), (iter, {"class_weight": {0: 2.0}})]
+    for wrap, arguments in cases:
+        read = itertools.count()
+        model.fit(wrap(batch for _ in read), steps_per_epoch=5, shuffle=False, verbose=0, **arguments)
+        assert next(read) == 5, (wrap, arguments)
+
+
 @on_ranks(Layout(1, 2))
 def test_a_custom_loop_within_fit_gets_shards():
     strategy = tfdist.HierarchicalStrategy()

@@ -1,6 +1,6 @@
 """Six user tasks, written from the documentation and launched with its commands.
 
-Run them with `python -m pytest tests/scenarios/run.py`; the main suite does not collect this file.
+Run them with `make scenario-test`; the main suite does not collect this file.
 """
 
 import os

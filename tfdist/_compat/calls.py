@@ -6,7 +6,7 @@ import contextlib
 import contextvars
 import sys
 from collections.abc import Iterable, Iterator, MutableMapping
-from types import FrameType, GeneratorType
+from types import FrameType
 from typing import Any
 
 import tensorflow as tf
@@ -105,7 +105,7 @@ def passes_whole_batch(call: Call | None) -> bool:
 
 
 def forbids_reading_ahead(call: Call | None) -> bool:
-    """Whether prefetching would lose batches: a Python generator yields each one once.
+    """Whether prefetching would lose batches: a Python generator or iterator yields each one once.
 
     The same holds for a `PyDataset` that continues across epochs: its workers are stopped between two, and must not be read.
     """
@@ -114,7 +114,7 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     given = call.arguments
     kind, x = getattr(keras.utils, "PyDataset", keras.utils.Sequence), given.get("x")
     continues = isinstance(x, kind) and bool(given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None)
-    return continues or any(isinstance(given.get(name), GeneratorType) for name in ("x", "validation_data"))
+    return continues or any(isinstance(each, Iterator) and not isinstance(each, kind) for each in (x, given.get("validation_data")))
 
 
 def mentions_replicas(call: Call | None) -> bool:

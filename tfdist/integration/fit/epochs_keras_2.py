@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import record_epoch_iterator
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import group_of
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
@@ -37,6 +38,13 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             steps = int(self._dataset.cardinality)
             self.set_steps(steps if steps >= 0 else None)
         record_epoch_iterator(self)
+
+    def _configure_dataset_and_inferred_steps(self, strategy: tf.distribute.Strategy, *args: object) -> None:
+        """Removes Keras's prefetching of a generator, from which ranks would lose different numbers of batches."""
+        if type(self._adapter) is data_adapter.GeneratorDataAdapter and group_of(strategy).size > 1:
+            while "Prefetch" in type(self._adapter._dataset).__name__:  # it adds two, and applies `class_weight` after them
+                (self._adapter._dataset,) = self._adapter._dataset._inputs()
+        super()._configure_dataset_and_inferred_steps(strategy, *args)
 
     def execution(self) -> tuple[int, bool | None]:
         steps, first, last = self.inferred_steps, self._current_step, self._current_step + self.step_increment
