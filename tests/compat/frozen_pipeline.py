@@ -55,11 +55,12 @@ def adam():
     return keras.optimizers.Adam(0.01)
 
 
-def train(folder, epochs, optimizer=adam):
+def train(folder, epochs, optimizer=adam, after_compile=lambda model: None):
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         model = tfdist.pipeline.PipelineModel(with_changes(network()), ["CPU:0", "CPU:0"], "gpipe", balance=[2, 1])
         model.compile(tfdist.optimizers.GlobalClip(optimizer(), global_clipnorm=1e6), "mse")
     initialized(model.model)  # on Keras 2, those releases also copied the weights in the wrong order
+    after_compile(model.model)
     model.fit(
         cases.dataset(), epochs=epochs, shuffle=False, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(folder, keep=1)]
     )

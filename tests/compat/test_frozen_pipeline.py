@@ -39,6 +39,13 @@ def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
     assert "may have trained frozen weights" in caplog.text
 
 
+@pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 ignores what is frozen after `compile`")
+def test_a_change_after_compile_is_ignored(tmp_path, caplog):
+    folder = unpack("frozen_pipeline/1.0.0", tmp_path)
+    frozen_pipeline.train(folder, 2, after_compile=lambda model: setattr(model.get_layer("first"), "trainable", False))
+    assert "may have trained frozen weights" in caplog.text
+
+
 def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_path):
     (path,) = unpack("frozen_pipeline/1.0.0", tmp_path).glob("*.tfdist")
     last = [weight.numpy() for weight in frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2))]

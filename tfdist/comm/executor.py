@@ -227,10 +227,10 @@ class Executor(Sequencer):
         """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
         if self._backend.is_alone or not values:
             return self.local.all_reduce(values)
-        reduce, tensors = functools.partial(self._all_reduce, values), [copies[0] for copies in values]
+        reduce = functools.partial(self._all_reduce, values)
         if self._compressed_reducer.start_step:
-            reduce = functools.partial(when_due, self._compressed_reducer, tensors, reduce=reduce)
-        return self._timed(tensors, lambda: reduce(state))
+            reduce = functools.partial(when_due, self._compressed_reducer, reduce=reduce)
+        return self._timed([copies[0] for copies in values], lambda: reduce(state))
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the tensors of all ranks along axis 0, by rank."""

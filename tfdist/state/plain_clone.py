@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, Protocol
 
 from tfdist._compat.keras_version import keras, KERAS_3
@@ -14,7 +13,7 @@ from tfdist.state.training_state import saved_variables
 
 
 class _Freezable(Protocol):
-    """What decides whether Keras lists a weight as trainable: the variable in Keras 3, its layers in Keras 2."""
+    """A layer, or a variable of Keras 3."""
 
     _trainable: bool
 
@@ -64,14 +63,27 @@ def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
 def patch_trainable(patch: Patch) -> None:
     """Forgets the recorded flags that a script sets."""
 
-    def set_trainable(original: property, target: keras.layers.Layer | keras.Variable, value: bool) -> None:
-        original.__set__(target, value)
-        for each in [target] if KERAS_3 else _freezable(target):
-            for record in _records.values():
-                record.flags.pop(id(each), None)
+    def set_trainable_state(model: keras.layers.Layer, state: object) -> None:
+        kept = {clone: record._replace(flags=dict(record.flags)) for clone, record in _records.items()}
+        restore(model, state)
+        _records.update(kept)
 
-    for owner in (keras.Variable,) if KERAS_3 else (keras.layers.Layer, keras.layers.BatchNormalization):
-        patch.set(owner, "trainable", owner.trainable.setter(functools.partial(set_trainable, owner.trainable)))
+    if not KERAS_3:  # its `fit` sets the flags that the model was compiled with
+        restore = keras.layers.Layer._set_trainable_state
+        patch.set(keras.layers.Layer, "_set_trainable_state", set_trainable_state)
+    for owner in (keras.layers.Layer, keras.Variable) if KERAS_3 else (keras.layers.Layer,):
+        patch.set(owner, "__setattr__", _forgetting(owner.__setattr__))
+
+
+def _forgetting(original: Callable[..., None]) -> Callable[..., None]:
+    def set_attribute(target: _Freezable, name: str, value: object) -> None:
+        original(target, name, value)
+        for record in _records.values() if name == "trainable" else ():
+            if not KERAS_3 or id(target) in record.flags:  # Keras 3 passes only a change on to sublayers and variables
+                for each in _freezable(target) if isinstance(target, keras.layers.Layer) else [target]:
+                    record.flags.pop(id(each), None)
+
+    return set_attribute
 
 
 def _variables(model: keras.Model) -> PlainClone:
@@ -79,7 +91,7 @@ def _variables(model: keras.Model) -> PlainClone:
 
 
 def _freezable(layer: keras.layers.Layer) -> list[_Freezable]:
-    return list(layer.variables if KERAS_3 else layer._flatten_layers())
+    return [*layer._flatten_layers(), *(layer.variables if KERAS_3 else ())]
 
 
 def _flags(model: keras.Model) -> dict[int, bool]:

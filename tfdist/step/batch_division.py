@@ -7,7 +7,6 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.calls import current_call, is_running, passes_whole_batch
-from tfdist._compat.end_of_data import after_batch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import count_samples, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered
@@ -47,8 +46,7 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
             is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
             total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
         if group.is_isolated and not hasattr(step.model, "tfdist_features"):  # a pipeline records its own
-            with after_batch(arguments):
-                sync.record_samples(total if is_known else 1)
+            sync.record_samples(total if is_known else 1)
         step.samples, step.counts = (total, counts) if is_known else (None, None)
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
             pairs = zip(counts, step.are_nonempty, strict=True)

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.end_of_data import after_batch
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, size_bytes
 
@@ -80,18 +79,13 @@ def run_steps(steps: Generator[Message, tf.Tensor, _Result], send: Callable[[Cal
 
 
 def when_due(
-    reducer: BucketReducer,
-    gradients: Sequence[tf.Tensor],
-    state: ReducerState | None,
-    reduce: Callable[[ReducerState | None], list[tf.Tensor]],
+    reducer: BucketReducer, state: ReducerState | None, reduce: Callable[[ReducerState | None], list[tf.Tensor]]
 ) -> list[tf.Tensor]:
     """Calls `reduce` with the state from the reducer's `start_step` on, and with None before."""
     if state is None or not reducer.start_step:
         return reduce(state)
     with tf.device("CPU:0"):
-        steps = state.variable("steps", lambda: tf.zeros([], tf.int64))
-        with after_batch(gradients):
-            is_due = steps.assign_add(1) > reducer.start_step
+        is_due = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1) > reducer.start_step
     return tf.nest.flatten(tf.cond(is_due, lambda: reduce(state), lambda: reduce(None)))
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.end_of_data import after_batch
 from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies
@@ -117,8 +116,7 @@ class _Matrix:
         if self._settings.warm_start:
             return self._variable("directions", lambda: tf.random.stateless_normal(size, [0, 0]))
         steps = self._variable("steps", lambda: tf.zeros([], tf.int32), device="CPU:0")
-        with after_batch(self._copies):
-            return tf.random.stateless_normal(size, tf.stack([steps.assign_add(1), 0]))
+        return tf.random.stateless_normal(size, tf.stack([steps.assign_add(1), 0]))
 
 
 def householder_basis(matrix: tf.Tensor) -> tf.Tensor:

@@ -40,7 +40,7 @@ class SubgroupReducer:
         """The sums, which are bitwise equal in the group; in a graph or eagerly."""
         if len(self._ranks) == 1 or not tensors:
             return list(tensors)
-        return when_due(self._compressed, tensors, state.local("ranks", self._ranks), functools.partial(self._all_reduce, tensors))
+        return when_due(self._compressed, state.local("ranks", self._ranks), functools.partial(self._all_reduce, tensors))
 
     def _all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState | None) -> list[tf.Tensor]:
         wide = [tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32) for tensor in tensors]
