@@ -14,6 +14,7 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
 from tests.references import once
 from tests.training import dense, some_data
+from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import InvalidArgumentError, RankMismatchError, UnsupportedError
 from tfdist.pipeline import pipeline_model, PipelineModel
@@ -123,6 +124,31 @@ def test_statistics_are_those_of_all_ranks():
         for value in model.model.get_weights():
             rows = strategy.extended.group.all_gather_stacked(value)
             np.testing.assert_array_equal(rows[0], rows[1])
+
+
+class Penalized(L.Layer):
+    """Adds the two kinds of losses that divide themselves among the replicas."""
+
+    def call(self, x):
+        if KERAS_3:  # Keras 2 refuses it under any strategy
+            self.add_loss(keras.losses.MeanSquaredError()(tf.ones_like(x), x))
+        if tf.distribute.get_replica_context():
+            self.add_loss(tf.nn.compute_average_loss(x[:, 0] ** 2))
+        return x
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_losses_of_a_layer_are_weighted_once():
+    def build():
+        return keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized(), dense(1, 2)])
+
+    data = some_data(rows=7)
+    weights, logs = weights_and_logs(compiled(build()), data)
+    for ranks, balance in ((True, [3]), (2, [2, 1])):
+        with tfdist.HierarchicalStrategy(pipelined=ranks).scope():
+            model = compiled(PipelineModel(build(), 1, "gpipe", 1, balance))
+        assert_close(fit(model, data)["loss"], logs["loss"])
+        assert_close(model.model.get_weights(), weights)
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -291,7 +291,7 @@ class PipelineModel(keras.Model):
 
     def _create_runner(self, batch: Batch) -> None:
         build_metrics(self, batch)
-        with runner_of(self.distribute_strategy).context.tracing_for_later_steps():
+        with runner_of(self.distribute_strategy).context.tracing_stages():
             stages = Stages(self)
         if self.schedule in PLANS:
             self._hidden.runner = MicrobatchRunner(stages, self.microbatches, self.schedule)

@@ -111,9 +111,9 @@ class StepContext:
         """The dense sum of each weighted gradient over this rank's replicas."""
         return self.group.sum_locally([_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients])
 
-    def tracing_for_later_steps(self) -> contextlib.AbstractContextManager[None]:
-        """In here nothing depends on this step's shard, which may be empty, and no variable counts as written in this step."""
-        return contextlib.nullcontext() if self.step is None else self.step.having(shards=None, written={})
+    def tracing_stages(self) -> contextlib.AbstractContextManager[None]:
+        """In here a pipeline's stages are traced for all steps: this one's shard does not apply, and nothing counts as written."""
+        return contextlib.nullcontext() if self.step is None else self.step.having(shards=None, written={}, is_in_stage=True)
 
     def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
         """In here this rank's only replica has this share of the batch; for a step that shards the batch itself."""

@@ -45,6 +45,12 @@ def current_step() -> Step:
     return step
 
 
+def in_stage() -> bool:
+    """Whether this is a layer of a pipeline among several replicas; the pipeline itself weights its losses by their share."""
+    step = step_context().step if in_replica() else None
+    return step is not None and step.is_in_stage
+
+
 def corrector() -> Corrector | None:
     """What corrects this replica's step; None if the step is not analyzed, and in code that handles replicas itself."""
     current = current_corrector()

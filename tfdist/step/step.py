@@ -21,6 +21,7 @@ class Step:
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
         are_nonempty: For each local replica, whether the shapes show that it has samples, even if the analysis hides them.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
+        is_in_stage: Whether the layers of a pipeline stage are being traced.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
         branched: The local replicas in which eager Python code has branched on the local batch.
@@ -38,7 +39,7 @@ class Step:
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
-        self.is_accumulated = self.is_analyzed = self.has_static_sizes = self.has_read_sizes = False
+        self.is_accumulated = self.is_analyzed = self.is_in_stage = self.has_static_sizes = self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
         self.before_barrier: Callable[[], None] = lambda: None

@@ -20,6 +20,7 @@ from tfdist.step.replicas import (
     corrector,
     current_step,
     in_replica,
+    in_stage,
     loss_of_global_batch,
     step_context,
     why_global_batch,
@@ -75,6 +76,9 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 
     @functools.wraps(distributed)
     def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
+        if in_stage():
+            with as_one_process():
+                return distributed(self, *args, **kwargs)
         current = corrector()
         if current is None or _reduction(self) == "none":
             return distributed(self, *args, **kwargs)

@@ -18,7 +18,7 @@ from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
-from tfdist.step.replicas import corrector, in_replica, is_alone, step_context
+from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
 
 loss_state = threading.local()  # passes facts around Keras's code within a replica, which is a thread
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
@@ -156,7 +156,7 @@ def patch_average_loss(patch: Patch) -> None:
             return original(per_example_loss, sample_weight, global_batch_size)
         label(one := tf.constant(1), Dependence())  # not a factor of the user's
         total = original(per_example_loss, sample_weight, one)
-        share = tf.cast(one if step_context().averages else step_context().batch_share(), total.dtype)
+        share = tf.cast(one if step_context().averages or in_stage() else step_context().batch_share(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
         if current and current.replica.has_static_sizes and not current.peek(tf.convert_to_tensor(per_example_loss)).is_invariant:
             label(count, Dependence(degree=1))
