@@ -1,5 +1,6 @@
-"""Keras 2 finds the end of a dataset by a step that fails, in which all operations still run that do not need the batch."""
+"""The end of a dataset changes no state, even where it is found by a step that fails, as on Keras 2."""
 
+import contextlib
 import os
 from unittest import mock
 
@@ -10,6 +11,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.training import dense, some_data
+from tfdist._compat.variables import copies, unwrap
 from tfdist.compression import PowerSGD
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, KFAC, LARS, RMSpropToSGD
@@ -17,6 +19,10 @@ from tfdist.optimizers import DGC, GradientAccumulation, KFAC, LARS, RMSpropToSG
 
 def sgd():
     return keras.optimizers.SGD(0.01, momentum=0.9)
+
+
+def adamw():
+    return keras.optimizers.AdamW(0.01, weight_decay=0.1)
 
 
 def error_of_unknown_length(optimizer=sgd, width=8, **settings):
@@ -38,6 +44,46 @@ def assert_no_errors(**cases):
     assert all(error < 1e-6 for error in errors.values()), errors
 
 
+class CustomStep(keras.Sequential):
+    def train_step(self, data):
+        return super().train_step(data)
+
+
+@on_ranks(Layout(1, 2))
+def test_the_end_decays_no_weights_on_any_device():
+    data, strategy = tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8), tfdist.HierarchicalStrategy()
+    unknown = data.filter(lambda x, y: True)
+
+    def build(kind=keras.Sequential, **arguments):
+        model = kind([keras.Input((6,)), dense(1, 1)])
+        model.compile(adamw(), "mse", **arguments)
+        return model
+
+    def fit(model):
+        model.fit(unknown, shuffle=False, verbose=0)
+
+    def custom_loop(model):
+        def step(x, y):
+            with tf.GradientTape() as tape:
+                loss = tf.nn.compute_average_loss((model(x) - y) ** 2)
+            model.optimizer.apply_gradients(zip(tape.gradient(loss, model.weights), model.weights))
+
+        batches = iter(strategy.experimental_distribute_dataset(unknown))
+        run = tf.function(lambda: strategy.run(step, next(batches)))
+        with contextlib.suppress(tf.errors.OutOfRangeError):
+            while True:
+                run()
+
+    (plain := build()).fit(data, shuffle=False, verbose=0)
+    for train, arguments in ((fit, {}), (fit, {"jit_compile": True}), (fit, {"kind": CustomStep}), (custom_loop, {})):
+        with strategy.scope():
+            model = build(**arguments)
+        train(model)
+        assert [int(copy) for copy in copies(unwrap(model.optimizer.iterations))] == [3, 3], (train, arguments)
+        for copy in copies(unwrap(model.weights[0])):
+            np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
+
+
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_end_counts_as_no_step():
     assert_no_errors(
@@ -52,10 +98,12 @@ def test_the_end_counts_as_no_step():
 def test_the_end_changes_no_state():
     assert_no_errors(
         lars={"optimizer": lambda: LARS(0.1, trust_coefficient=0.2)},
-        dgc={"optimizer": lambda: DGC(0.05, sparsity=0.7, rampup=(), dense_below=8)},
+        dgc={"optimizer": lambda: DGC(0.05, sparsity=0.7, rampup=(0.6,), rampup_steps=6, dense_below=8)},
         rmsprop_to_sgd={"optimizer": lambda: RMSpropToSGD(0.05, rmsprop_rate=0.01)},
         loss_scale={"optimizer": lambda: LossScaleOptimizer(sgd(), initial_scale=2.0, dynamic_growth_steps=5)},
         int8={"compression": "int8", "width": 1024},
         powersgd={"compression": PowerSGD(rank=1, warm_start=False), "width": 1024},
+        local_sgd={"sync": tfdist.sync.LocalSGD(2, start_step=6)},
+        sharded={"optimizer": adamw, "shard_weights": True, "width": 4096},
         staleness={"sync": tfdist.sync.BoundedStaleness(0)},
     )
