@@ -1,5 +1,6 @@
 """Clients with data of their own: by the rule, in NumPy, on any number of ranks."""
 
+import contextlib
 import functools
 import itertools
 import pathlib
@@ -134,7 +135,6 @@ def test_an_interrupted_round_is_repeated():
     np.testing.assert_array_equal(run("parts"), whole)
 
 
-@of_keras_3
 def check_each_client_may_weigh_its_classes():
     strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging())
     model, (x, _) = linear_model(strategy), clients()[strategy.rank]
@@ -172,7 +172,8 @@ def test_bad_arguments():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_class_weights_and_refused_arguments():
-    check_each_client_may_weigh_its_classes()
+    with contextlib.nullcontext() if keras.__version__ >= "3" else refused(UnsupportedError, keras=keras.__version__):
+        check_each_client_may_weigh_its_classes()
     check_what_needs_common_steps_is_refused()
 
 
