@@ -99,7 +99,9 @@ def divided_by_the_script(strategy):
     history = model.fit(distributed, epochs=2, validation_data=distributed, shuffle=False, verbose=0).history
     if not KERAS_3:  # it starts the data again also if told its length, and finds a length that is not known
         model.fit(distributed, epochs=2, steps_per_epoch=7, verbose=0)
-        model.fit(strategy.experimental_distribute_dataset(data.filter(lambda x, y: True)), epochs=2, verbose=0)
+        if strategy is not tf.distribute.get_strategy():  # plain Keras 2 would count the end of such a dataset as a step
+            data = data.filter(lambda x, y: True)
+        model.fit(strategy.experimental_distribute_dataset(data), epochs=2, verbose=0)
     return history, model.get_weights()
 
 
