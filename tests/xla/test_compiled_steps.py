@@ -83,7 +83,9 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
 
     one_host = assert_compiled_and_equal(tfdist.HierarchicalStrategy(fusion_bytes=2**15), "large")
     assert ends_of_backward(one_host) == [(True, True)]
-    if KERAS_3:  # Keras 2 traces once, for any batch size
+    if keras.__version__.startswith("3.15."):  # it reads batches inside the graph, so one trace takes any batch size
+        assert len(one_host) == 1
+    elif KERAS_3:  # Keras 2 reads them there too
         (update,) = (name for name, each in one_host.segments(0).items() if "Sqrt" in {node.op for node in each.node_def})
         assert len(one_host) == 2
         assert update in one_host[1], "the short last batch compiles the update again"
