@@ -1,4 +1,4 @@
-"""The end of a dataset changes no state, even where it is found by a step that fails, as on Keras 2."""
+"""The end of a dataset changes no state, even where it is found by a step that fails, as before Keras 3.16."""
 
 import contextlib
 import os
@@ -6,6 +6,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -25,10 +26,22 @@ def adamw():
     return keras.optimizers.AdamW(0.01, weight_decay=0.1)
 
 
+def accumulation():
+    return GradientAccumulation(sgd(), 3)
+
+
+def kfac():
+    return KFAC(factor_update_steps=2, inverse_update_steps=4)
+
+
 def error_of_unknown_length(optimizer=sgd, width=8, **settings):
     """The largest difference of a weight from that of the same batches with a known length."""
     with mock.patch("socket.gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"):  # for compression
         strategy = tfdist.HierarchicalStrategy(**settings)
+    return error_under(strategy, optimizer, width)
+
+
+def error_under(strategy, optimizer, width=8):
     samples, weights = tf.data.Dataset.from_tensor_slices(some_data(32)), []
     for data in (samples, samples.filter(lambda x, y: True)):
         with strategy.scope():
@@ -42,6 +55,12 @@ def error_of_unknown_length(optimizer=sgd, width=8, **settings):
 def assert_no_errors(**cases):
     errors = {name: error_of_unknown_length(**arguments) for name, arguments in cases.items()}
     assert all(error < 1e-6 for error in errors.values()), errors
+
+
+@pytest.mark.filterwarnings("ignore:Your input ran out of data")  # Keras 3.15 says so at the regular end too
+@pytest.mark.parametrize("optimizer", [accumulation, kfac])
+def test_our_optimizers_skip_the_end_without_a_strategy(optimizer):
+    assert error_under(tf.distribute.get_strategy(), optimizer) < 1e-6
 
 
 class CustomStep(keras.Sequential):
@@ -62,20 +81,25 @@ def test_the_end_decays_no_weights_on_any_device():
     def fit(model):
         model.fit(unknown, shuffle=False, verbose=0)
 
-    def custom_loop(model):
+    def custom_loop(model, wrap=lambda function: function):
         def step(x, y):
             with tf.GradientTape() as tape:
                 loss = tf.nn.compute_average_loss((model(x) - y) ** 2)
             model.optimizer.apply_gradients(zip(tape.gradient(loss, model.weights), model.weights))
 
         batches = iter(strategy.experimental_distribute_dataset(unknown))
-        run = tf.function(lambda: strategy.run(step, next(batches)))
+        train_step = wrap(lambda batch: strategy.run(step, batch))
+        run = tf.function(lambda: train_step(next(batches)))
         with contextlib.suppress(tf.errors.OutOfRangeError):
             while True:
                 run()
 
+    def nested_functions(model):
+        custom_loop(model, tf.function)
+
     (plain := build()).fit(data, shuffle=False, verbose=0)
-    for train, arguments in ((fit, {}), (fit, {"jit_compile": True}), (fit, {"kind": CustomStep}), (custom_loop, {})):
+    fits = [(fit, arguments) for arguments in ({}, {"jit_compile": True}, {"kind": CustomStep})]
+    for train, arguments in (*fits, (custom_loop, {}), (nested_functions, {})):
         with strategy.scope():
             model = build(**arguments)
         train(model)
@@ -87,8 +111,8 @@ def test_the_end_decays_no_weights_on_any_device():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_end_counts_as_no_step():
     assert_no_errors(
-        accumulation={"optimizer": lambda: GradientAccumulation(sgd(), 3)},
-        kfac={"optimizer": lambda: KFAC(factor_update_steps=2, inverse_update_steps=4)},
+        accumulation={"optimizer": accumulation},
+        kfac={"optimizer": kfac},
         diloco={"sync": tfdist.sync.DiLoCo(2)},
         powersgd={"compression": PowerSGD(rank=1, start_step=6), "width": 1024},
     )

@@ -1,39 +1,38 @@
 """Keeps the end of a dataset from counting as a step.
 
-Keras 2, and a custom loop that calls `next` inside a `tf.function`, find the end of a dataset by a step that fails to read.
-Operations of that step that do not need the batch, such as counters and weight decay, would still run, and not on all devices.
+Keras before 3.16, and a custom loop that calls `next` inside a `tf.function`, find the end of a dataset by a step that fails to
+read. Its operations that do not need the batch, such as counters and weight decay, would still run, and not on all devices.
 """
 
 import contextlib
-from collections.abc import Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.keras_version import keras
 
 
-def record_read(batch: object) -> None:
-    """Notes that the graph reads this batch by an operation that fails at the end of the data."""
-    if not tf.executing_eagerly():
-        graph = tf.compat.v1.get_default_graph()
-        graph.tfdist_reads = [*getattr(graph, "tfdist_reads", []), *(each.op for each in _in_this_graph(batch)[:1])]
+def wait_for_read(batch: object) -> None:
+    """Makes each stateful operation that is traced from now on, function calls included, wait until this batch has been read.
 
+    `tf.control_dependencies` would miss the replica threads, and the caller's code, which an iterator cannot enclose.
+    """
+    if not tf.inside_function() or not (tensors := _in_this_graph(batch)):
+        return
+    graph, read = tensors[0].graph, tensors[0].op
 
-@contextlib.contextmanager
-def after_reads() -> Iterator[None]:
-    """Makes the stateful operations in here wait for the graph's reads; `tf.control_dependencies` would miss replica threads."""
-    graph = tf.compat.v1.get_default_graph()
-    reads = getattr(graph, "tfdist_reads", [])
-    start = len(graph.get_operations()) if reads else 0
-    yield
-    for operation in graph.get_operations()[start:] if reads else ():
+    def create(*args: object, **kwargs: object) -> tf.Operation:
+        operation = type(graph)._create_op_internal(graph, *args, **kwargs)
         if operation.op_def.is_stateful:
-            operation._add_control_inputs(reads)
+            operation._add_control_inputs([read])
+        return operation
+
+    graph._create_op_internal = create  # replaces that of an earlier read, which this one waits for
 
 
 def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
-    """The same for an optimizer on Keras 2 that may run without our strategy, given tensors that are computed from the batch."""
-    return contextlib.nullcontext() if tf.executing_eagerly() or KERAS_3 else tf.control_dependencies(_in_this_graph(values))
+    """The same for an optimizer that may run without our iterator, given tensors that are computed from the batch."""
+    may_fail = tf.inside_function() and keras.__version__.startswith(("2.", "3.15."))
+    return tf.control_dependencies(_in_this_graph(values)) if may_fail else contextlib.nullcontext()
 
 
 def _in_this_graph(values: object) -> list[tf.Tensor]:

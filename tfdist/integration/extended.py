@@ -11,7 +11,6 @@ from tensorflow.python.distribute import cross_device_ops, device_util, distribu
 from tensorflow.python.eager import def_function
 
 from tfdist._compat.calls import current_call, is_trained_on
-from tfdist._compat.end_of_data import after_reads
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, host_variable, mean
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
@@ -114,12 +113,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             from tfdist.integration.optimizers.loss_scale import check_decision  # subclasses Keras: see `_compat/keras_version.py`
 
             check_decision(getattr(fn, "__self__", None))
-        else:
-            self.random_owner = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
-        if is_inside:
             return super()._call_for_each_replica(fn, args, kwargs)
-        with after_reads():
-            return self._run_step(fn, args, kwargs, requested_jit())
+        self.random_owner = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
+        return self._run_step(fn, args, kwargs, requested_jit())
 
     def _run_step(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit) -> object:
         replicas = super()._call_for_each_replica

@@ -13,7 +13,7 @@ from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.end_of_data import record_read
+from tfdist._compat.end_of_data import wait_for_read
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 
@@ -51,7 +51,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             any_rank_has_data, batches = self._next_per_rank()
             # When all ranks have ended, the exhausted iterator raises the error.
             element = tf.cond(any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches])
-        record_read(element)
+        wait_for_read(element)
         return self._distribute(element)
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
