@@ -44,7 +44,7 @@ else:
         return sorted([*_MODULES, *_NAMES, "__version__"])
 
 
-__version__ = "1.0.0"
+__version__ = "1.1.0"
 
 install_moved_modules()
 register_lazily()
