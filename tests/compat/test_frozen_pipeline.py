@@ -13,6 +13,7 @@ from tfdist.optimizers import GlobalClip
 from tfdist.pipeline import PipelineModel
 from tfdist.state.checkpoint_formats import adapt
 from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.plain_clone import plain_clone_of
 from tfdist.state.training_state import build_optimizers, signature, training_variables
 
 
@@ -143,6 +144,50 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
     load(old, numbered(old))
     load(new, adapt(Checkpoint({"format": 3, "model": signature(old)}, numbered(old)), new, "").arrays)
     assert state(new) == [(weight, 0 if index in (2, 3) else momentum) for index, (weight, momentum) in enumerate(state(old))]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_assignments_to_the_copy_act_as_they_did_on_a_plain_clone(seed):
+    changed = frozen_pipeline.with_changes(frozen_pipeline.network())
+    old, new = (PipelineModel(each, ["CPU:0"] * 2, "gpipe", balance=[2, 1]) for each in (frozen_pipeline.network(), changed))
+
+    def layers(model):
+        return [model, model.model, model.model.get_layer("block"), *model.model.get_layer("block").parts]
+
+    def trained(model):
+        clone = plain_clone_of(model)
+        ids = clone.trainable if clone else list(map(id, model.trainable_variables))
+        return [id(weight) in ids for weight in frozen_pipeline.weights(model.model)]
+
+    for index, value in np.random.default_rng(seed).integers([len(layers(old)), 2], size=(12, 2)):
+        layers(old)[index].trainable = layers(new)[index].trainable = bool(value)
+        assert trained(new) == trained(old)
+
+
+class Nested(keras.layers.Layer):
+    def __init__(self, **kwargs):
+        super().__init__(**kwargs)
+        self.inner = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2, trainable=False), keras.layers.Dense(2)])
+
+    def build(self, input_shape):
+        self.built = True
+
+    def call(self, x):
+        return self.inner(x)
+
+
+def test_unfreezing_what_a_plain_clone_had_not_frozen():
+    """Keras 3 skips that assignment, so a sublayer that its constructor froze stayed frozen."""
+    counts = []
+    for is_frozen in (False, True):
+        network = keras.Sequential([keras.Input((2,)), Nested(name="nested"), keras.layers.Dense(1)])
+        if is_frozen:
+            network.get_layer("nested").inner.trainable = False
+        model = PipelineModel(network, ["CPU:0"] * 2, "gpipe", balance=[1, 1])
+        model.model.get_layer("nested").inner.trainable = True
+        clone = plain_clone_of(model)
+        counts.append(len(clone.trainable if clone else model.trainable_variables))
+    assert counts[0] == counts[1]
 
 
 def test_it_is_refused_for_another_optimizer(tmp_path):

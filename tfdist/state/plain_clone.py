@@ -61,7 +61,7 @@ def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
 
 @patch("Setting `trainable` to the value that it has leaves no trace, but did change what a pipeline trained up to 1.0.0.")
 def patch_trainable(patch: Patch) -> None:
-    """Forgets the recorded flags that a script sets."""
+    """Applies a script's assignments to the recorded flags too."""
 
     def set_trainable_state(model: keras.layers.Layer, state: object) -> None:
         kept = {clone: record._replace(flags=dict(record.flags)) for clone, record in _records.items()}
@@ -72,30 +72,49 @@ def patch_trainable(patch: Patch) -> None:
         restore = keras.layers.Layer._set_trainable_state
         patch.set(keras.layers.Layer, "_set_trainable_state", set_trainable_state)
     for owner in (keras.layers.Layer, keras.Variable) if KERAS_3 else (keras.layers.Layer,):
-        patch.set(owner, "__setattr__", _forgetting(owner.__setattr__))
+        patch.set(owner, "__setattr__", _recording(owner.__setattr__))
 
 
-def _forgetting(original: Callable[..., None]) -> Callable[..., None]:
+def _recording(original: Callable[..., None]) -> Callable[..., None]:
     def set_attribute(target: _Freezable, name: str, value: object) -> None:
+        # Keras 3 assigns to each sublayer in turn, so only a target with a recorded flag can act differently in a plain clone.
+        recorded = (
+            [each.flags for each in _records.values() if not KERAS_3 or id(target) in each.flags] if name == "trainable" else []
+        )
+        changes = [(flags, _after_assignment(flags, target, bool(value))) for flags in recorded]
         original(target, name, value)
-        for record in _records.values() if name == "trainable" else ():
-            if not KERAS_3 or id(target) in record.flags:  # Keras 3 passes only a change on to sublayers and variables
-                for each in _freezable(target) if isinstance(target, keras.layers.Layer) else [target]:
-                    record.flags.pop(id(each), None)
+        for flags, plain in changes:
+            flags.update(plain)
+            for key, _ in plain.items() & _flags(target).items():
+                del flags[key]
 
     return set_attribute
+
+
+def _after_assignment(flags: Mapping[int, bool], target: _Freezable, value: bool) -> dict[int, bool]:
+    """The plain clone's flags within `target` once its `trainable` is set; Keras 3 passes on only a value that changes."""
+    found = {key: flags.get(key, flag) for key, flag in _flags(target).items()}
+    if not KERAS_3 or not isinstance(target, keras.layers.Layer):
+        return dict.fromkeys(found, value)
+    if found[id(target)] != value:
+        found[id(target)] = value
+        for child in (*target._trainable_variables, *target._layers):
+            found |= _after_assignment(flags, child, value)
+    return found
 
 
 def _variables(model: keras.Model) -> PlainClone:
     return PlainClone(list(map(id, saved_variables(model))), list(map(id, model.trainable_variables)))
 
 
-def _freezable(layer: keras.layers.Layer) -> list[_Freezable]:
-    return [*layer._flatten_layers(), *(layer.variables if KERAS_3 else ())]
+def _freezable(target: _Freezable) -> list[_Freezable]:
+    if not isinstance(target, keras.layers.Layer):
+        return [target]
+    return [*target._flatten_layers(), *(target.variables if KERAS_3 else ())]
 
 
-def _flags(model: keras.Model) -> dict[int, bool]:
-    return {id(each): each._trainable for each in _freezable(model)}
+def _flags(target: _Freezable) -> dict[int, bool]:
+    return {id(each): each._trainable for each in _freezable(target)}
 
 
 def _set_flags(model: keras.Model, flags: Mapping[int, bool]) -> None:
