@@ -8,6 +8,7 @@ import warnings
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -189,16 +190,28 @@ def test_ranks_read_the_same_batches_of_a_generator():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_generator_is_not_read_ahead():
-    """Keras 2 also takes any other iterator, and `class_weight` with either."""
+    """Keras 2 also takes any other iterator, and `class_weight` or `workers` with either."""
     with tfdist.HierarchicalStrategy().scope():
         model = keras.Sequential([keras.Input((1,)), L.Dense(1)])
         model.compile("sgd", "mse")
     batch = np.ones((4, 1), "float32"), np.zeros((4, 1), "float32")
-    cases = [(iter, {})] if KERAS_3 else [(iter, {}), (itertools.chain, {}), (iter, {"class_weight": {0: 2.0}})]
+    cases = (
+        [(iter, {})] if KERAS_3 else [(iter, {}), (itertools.chain, {}), (iter, {"class_weight": {0: 2.0}}), (iter, {"workers": 2})]
+    )
     for wrap, arguments in cases:
         read = itertools.count()
         model.fit(wrap(batch for _ in read), steps_per_epoch=5, shuffle=False, verbose=0, **arguments)
         assert next(read) == 5, (wrap, arguments)
+
+
+@pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 trains under TensorFlow's multi-worker strategies")
+def test_a_generator_under_another_multi_worker_strategy(monkeypatch):
+    tfdist.HierarchicalStrategy()  # installs the patches
+    with (strategy := tf.distribute.MirroredStrategy(["CPU:0"])).scope():
+        model = keras.Sequential([keras.Input((1,)), L.Dense(1, kernel_initializer="ones")])
+        model.compile("sgd", "mse")
+    monkeypatch.setattr(strategy.extended, "_in_multi_worker_mode", lambda: True)
+    assert model.evaluate(((np.ones((4, 1)), np.zeros((4, 1))) for _ in range(3)), steps=1, verbose=0) == 1
 
 
 @on_ranks(Layout(1, 2))

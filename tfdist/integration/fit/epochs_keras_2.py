@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import types
 from collections.abc import Iterator
 from typing import Any, cast
@@ -11,7 +12,7 @@ import tensorflow as tf
 from tfdist._compat.calls import record_epoch_iterator
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
-from tfdist.comm.process_group import group_of
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
@@ -19,6 +20,23 @@ from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 
 data_adapter: Any = keras_module("src.engine.data_adapter")
+_log = logging.getLogger(__name__)
+
+
+def _has_other_ranks(strategy: tf.distribute.Strategy) -> bool:
+    return is_ours(strategy) and group_of(strategy).size > 1
+
+
+def _without_generator_workers(arguments: dict[str, object], strategy: tf.distribute.Strategy) -> dict[str, object]:
+    """Workers read a generator ahead, and by a different number of batches on each rank."""
+    has_workers = arguments.get("workers", 1) not in (0, 1) or arguments.get("use_multiprocessing")
+    if not (has_workers and _has_other_ranks(strategy) and data_adapter.GeneratorDataAdapter.can_handle(arguments.get("x"))):
+        return arguments
+    if group_of(strategy).rank == 0:
+        _log.warning(
+            "A generator is read without `workers`, so that all ranks get the same batches. Use a Sequence to load in parallel."
+        )
+    return arguments | {"workers": 1, "use_multiprocessing": False}
 
 
 class Epochs(StepHooks, data_adapter.DataHandler):
@@ -31,7 +49,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         given = with_local_shards(kwargs, tf.distribute.get_strategy())
         if given is not kwargs and not given["model"].built:
             data_adapter.KerasSequenceAdapter(**kwargs)  # builds the model from one of the user's batches
-        super().__init__(*args, **given)
+        super().__init__(*args, **_without_generator_workers(given, tf.distribute.get_strategy()))
         self.iterator: object = None  # of the dataset, from the first epoch on
         if getattr(self._dataset, "is_per_rank", False) and not self._steps_per_epoch:
             # Keras has counted the steps of the user's dataset, which differ by rank.
@@ -41,7 +59,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
     def _configure_dataset_and_inferred_steps(self, strategy: tf.distribute.Strategy, *args: object) -> None:
         """Removes Keras's prefetching of a generator, from which ranks would lose different numbers of batches."""
-        if type(self._adapter) is data_adapter.GeneratorDataAdapter and group_of(strategy).size > 1:
+        if type(self._adapter) is data_adapter.GeneratorDataAdapter and _has_other_ranks(strategy):
             while "Prefetch" in type(self._adapter._dataset).__name__:  # it adds two, and applies `class_weight` after them
                 (self._adapter._dataset,) = self._adapter._dataset._inputs()
         super()._configure_dataset_and_inferred_steps(strategy, *args)
