@@ -97,6 +97,7 @@ OLDEST = (
     "pipeline/test_hybrid.py::test_a_rank_whose_first_shard_is_empty_updates_statistics_later[mpi-2x1]",
     "pipeline/test_microbatches.py::test_an_empty_microbatch_changes_no_statistics_or_losses[mpi-2x1]",
     "step/test_unknown_length.py::test_the_end_decays_no_weights_on_any_device[none-1x2]",
+    "step/test_unknown_length.py::test_the_end_lets_earlier_steps_of_a_function_finish[mpi-2x2]",
     "pipeline/test_masks.py::test_masks_cross_ranks[mpi-2x1]",
     "preemption/test_fit.py::test_a_signal_to_one_rank_loses_no_step[mpi-2x1]",
     "sharding/test_weight_sharding.py::test_mixed_precision_skips_a_step_on_all_ranks[mpi-2x1]",

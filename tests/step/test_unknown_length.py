@@ -108,6 +108,43 @@ def test_the_end_decays_no_weights_on_any_device():
             np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
 
 
+def test_a_variable_may_be_created_after_a_read():
+    created = []
+
+    @tf.function
+    def step(batches):
+        batch = next(batches)
+        if not created:
+            created.append(tf.Variable(tf.random.normal([1])))
+        return batch
+
+    batches = iter(
+        tfdist.HierarchicalStrategy(devices=["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(4).batch(2))
+    )
+    assert step.get_concrete_function(batches)(batches).numpy().tolist() == [0, 1]
+
+
+@on_ranks(Layout(2, 2, "mpi"))
+def test_the_end_lets_earlier_steps_of_a_function_finish():
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        model, optimizer = keras.Sequential([keras.Input((6,)), dense(300, 1)]), adamw()
+        optimizer.build(model.weights)
+
+    def step(x, y):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(model(x))
+        optimizer.apply_gradients(zip(tape.gradient(loss, model.weights), model.weights))
+
+    two_steps = tf.function(lambda batches: [strategy.run(step, next(batches)) for _ in range(2)])
+    data = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8))
+    for _ in range(6):
+        two_steps(batches := iter(data))
+        with pytest.raises(tf.errors.OutOfRangeError):
+            two_steps(batches)
+    assert [int(copy) for copy in copies(unwrap(optimizer.iterations))] == [18, 18]
+
+
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_end_counts_as_no_step():
     assert_no_errors(

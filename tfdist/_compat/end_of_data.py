@@ -5,32 +5,63 @@ read. Its operations that do not need the batch, such as counters and weight dec
 """
 
 import contextlib
+from collections.abc import Callable
+from typing import TypeVar
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 
+_Batch = TypeVar("_Batch")
+_OF_INITIALIZERS = ("Random", "TruncatedNormal", "ReadVariableOp", "VarHandleOp", "VarIsInitializedOp")
 
-def wait_for_read(batch: object) -> None:
-    """Makes each stateful operation that is traced from now on, function calls included, wait until this batch has been read.
 
-    `tf.control_dependencies` would miss the replica threads, and the caller's code, which an iterator cannot enclose.
+def read_in_order(read: Callable[[], _Batch]) -> _Batch:
+    """Reads a batch after the graph's earlier stateful operations, and before all later ones, function calls included.
+
+    A read that failed early would cancel the step before it, at another collective on each rank.
     """
-    if not tf.inside_function() or not (tensors := _in_this_graph(batch)):
-        return
-    graph, read = tensors[0].graph, tensors[0].op
+    if not tf.inside_function():
+        return read()
+    graph = tf.compat.v1.get_default_graph()
+    if not isinstance(graph._create_op_internal, _OrderedOperations):
+        graph._create_op_internal = _OrderedOperations(graph)
+    return graph._create_op_internal.read(read)
 
-    def create(*args: object, **kwargs: object) -> tf.Operation:
-        operation = type(graph)._create_op_internal(graph, *args, **kwargs)
+
+class _OrderedOperations:
+    """Creates a graph's operations. `tf.control_dependencies` would miss replica threads, and the code that calls the iterator."""
+
+    def __init__(self, graph: tf.Graph) -> None:
+        self._create = graph._create_op_internal
+        self._last_read: list[tf.Operation] = []
+        self._since_read = [each for each in graph.get_operations() if each.op_def.is_stateful]
+        self._may_initialize: list[tuple[tf.Operation, list[tf.Operation]]] = []  # each with its own control inputs
+
+    def read(self, read: Callable[[], _Batch]) -> _Batch:
+        earlier, self._since_read = self._since_read, []
+        with tf.control_dependencies(earlier):
+            batch = read()
+        self._last_read = [each.op for each in _in_this_graph(batch)[:1]]
+        return batch
+
+    def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
+        operation = self._create(*args, **kwargs)
         if operation.op_def.is_stateful:
-            operation._add_control_inputs([read])
+            if operation.type.startswith(_OF_INITIALIZERS):
+                self._may_initialize.append((operation, list(operation.control_inputs)))
+            operation._add_control_inputs(self._last_read)
+            self._since_read.append(operation)
+        # A variable is being created. TensorFlow runs its initializer without the iterator, and traces again for training.
+        while operation.type == "VarIsInitializedOp" and self._may_initialize:
+            source, inputs = self._may_initialize.pop()
+            source._remove_all_control_inputs()
+            source._add_control_inputs(inputs)
         return operation
-
-    graph._create_op_internal = create  # replaces that of an earlier read, which this one waits for
 
 
 def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
-    """The same for an optimizer that may run without our iterator, given tensors that are computed from the batch."""
+    """Waits for tensors that are computed from the batch; for an optimizer, which may run without our iterator."""
     may_fail = tf.inside_function() and keras.__version__.startswith(("2.", "3.15."))
     return tf.control_dependencies(_in_this_graph(values)) if may_fail else contextlib.nullcontext()
 

@@ -13,7 +13,7 @@ from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.end_of_data import wait_for_read
+from tfdist._compat.end_of_data import read_in_order
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 
@@ -45,14 +45,14 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
     def get_next(self) -> object:
         """The shards of the next batch. Only with per-rank data must ranks communicate to find out whether there is one."""
+        return self._distribute(read_in_order(self._read))
+
+    def _read(self) -> object:
         if self._elements != "replica batches":
-            element = self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next)
-        else:
-            any_rank_has_data, batches = self._next_per_rank()
-            # When all ranks have ended, the exhausted iterator raises the error.
-            element = tf.cond(any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches])
-        wait_for_read(element)
-        return self._distribute(element)
+            return self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next)
+        any_rank_has_data, batches = self._next_per_rank()
+        # When all ranks have ended, the exhausted iterator raises the error.
+        return tf.cond(any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches])
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """The shards of the next batch, or an empty optional at the end."""
