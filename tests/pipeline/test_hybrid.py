@@ -127,13 +127,14 @@ def test_statistics_are_those_of_all_ranks():
 
 
 class Penalized(L.Layer):
-    """Adds the two kinds of losses that divide themselves among the replicas."""
+    """Adds the kinds of losses that divide themselves among the replicas."""
 
     def call(self, x):
         if KERAS_3:  # Keras 2 refuses it under any strategy
             self.add_loss(keras.losses.MeanSquaredError()(tf.ones_like(x), x))
         if tf.distribute.get_replica_context():
             self.add_loss(tf.nn.compute_average_loss(x[:, 0] ** 2))
+            self.add_loss(tf.nn.scale_regularization_loss(tf.reduce_mean(x**2)))
         return x
 
 
@@ -143,12 +144,13 @@ def test_the_losses_of_a_layer_are_weighted_once():
         return keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized(), dense(1, 2)])
 
     data = some_data(rows=7)
-    weights, logs = weights_and_logs(compiled(build()), data)
+    weights, logs = weights_and_logs(plain := compiled(build()), data)
     for ranks, balance in ((True, [3]), (2, [2, 1])):
         with tfdist.HierarchicalStrategy(pipelined=ranks).scope():
             model = compiled(PipelineModel(build(), 1, "gpipe", 1, balance))
         assert_close(fit(model, data)["loss"], logs["loss"])
         assert_close(model.model.get_weights(), weights)
+        assert_close(model.evaluate(*data, verbose=0), plain.evaluate(*data, verbose=0))
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -4,6 +4,7 @@ import keras
 import pytest
 import tensorflow as tf
 
+import tfdist
 from tests.steps import logged
 from tfdist.pipeline import PipelineModel
 
@@ -44,3 +45,16 @@ def test_layers_that_look_across_the_batch(layers, warnings):
     with logged() as lines:
         PipelineModel(keras.Sequential([*layers(), L.Dense(1)]), devices=1, schedule="gpipe", microbatches=2, balance="parameters")
     assert len(lines) == warnings
+
+
+@pytest.mark.parametrize(("global_batch_size", "warnings"), [(None, 0), (8, 1)])
+def test_a_sum_that_a_layer_adds_only_in_a_replica(global_batch_size, warnings):
+    class Penalized(L.Layer):
+        def call(self, x):
+            if tf.distribute.get_replica_context():
+                self.add_loss(tf.nn.compute_average_loss(x[:, 0], global_batch_size=global_batch_size))
+            return x
+
+    with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
+        PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Penalized()]), 1, "gpipe", 2, "parameters")
+    assert sum("adds a sum" in line for line in lines) == warnings

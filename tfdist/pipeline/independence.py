@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+from collections.abc import Iterator
 
 import tensorflow as tf
+from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_user_code
@@ -36,6 +39,16 @@ def _padding(model: keras.Model) -> str:
     return ""
 
 
+@contextlib.contextmanager
+def _without_strategy() -> Iterator[None]:
+    """Leaves the strategy's scope, where losses such as `tf.nn.compute_average_loss` cannot be computed."""
+    distribute_lib._push_per_thread_mode(distribute_lib._get_default_replica_mode())
+    try:
+        yield
+    finally:
+        distribute_lib._pop_per_thread_mode()
+
+
 def _traced(model: keras.Model) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
     found: list[str] = []
@@ -44,7 +57,8 @@ def _traced(model: keras.Model) -> str:
     def forward(*inputs: tf.Tensor) -> None:
         for tensor in inputs:
             label(tensor, Dependence(Form.SAMPLES))
-        outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(structure, inputs), training=False))
+        with _without_strategy():
+            outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(structure, inputs), training=False))
         analysis = Analysis(Sources(), found.append)
         for output in outputs:
             analysis.resolve(output)

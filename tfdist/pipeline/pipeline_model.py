@@ -38,6 +38,7 @@ from tfdist.pipeline.stage_factors import shard_by_layer
 from tfdist.pipeline.stage_ranks import is_tied, StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
+from tfdist.step.replicas import as_stage
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import Jit
 
@@ -166,7 +167,7 @@ class PipelineModel(keras.Model):
     def call(self, inputs: object, training: bool | None = None) -> object:
         tensors = dict(zip(self._hidden.cut.inputs, inputs_of(self.model, inputs), strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
-            with tf.device(device):
+            with tf.device(device), as_stage():
                 found = part.model([tensors[i] for i in part.uses], training=training)
             tensors.update(zip(part.makes, found, strict=True))
         return outputs_like(self.model, [tensors[i] for i in self._hidden.cut.outputs])

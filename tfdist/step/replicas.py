@@ -51,6 +51,14 @@ def in_stage() -> bool:
     return step is not None and step.is_in_stage
 
 
+def as_stage() -> contextlib.AbstractContextManager[None]:
+    """Makes `in_stage` true for the layers that a pipeline calls outside of training."""
+    step = step_context().step if in_replica() else None
+    if step is None or not step.is_keras_step or step.is_analyzed:
+        return contextlib.nullcontext()
+    return step.having(is_in_stage=True)
+
+
 def corrector() -> Corrector | None:
     """What corrects this replica's step; None if the step is not analyzed, and in code that handles replicas itself."""
     current = current_corrector()

@@ -163,3 +163,15 @@ def patch_average_loss(patch: Patch) -> None:
         return total * tf.math.divide_no_nan(share, count)
 
     patch.set(tf.nn, "compute_average_loss", compute_average_loss)
+
+
+@patch("`tf.nn.scale_regularization_loss` divides by the number of replicas, but a pipeline weights its layers' losses itself.")
+def patch_regularization_loss(patch: Patch) -> None:
+    """Leaves the loss of a stage's layer undivided."""
+    original = tf.nn.scale_regularization_loss
+
+    @functools.wraps(original)
+    def scale(regularization_loss: tf.Tensor) -> tf.Tensor:
+        return tf.reduce_sum(regularization_loss) if in_stage() else original(regularization_loss)
+
+    patch.set(tf.nn, "scale_regularization_loss", scale)
