@@ -190,6 +190,18 @@ def test_unfreezing_what_a_plain_clone_had_not_frozen():
     assert counts[0] == counts[1]
 
 
+@pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 allows it")
+def test_another_layer_may_set_trainable_before_it_is_initialized():
+    class Early(keras.layers.Layer):
+        def __init__(self):
+            self.trainable = False
+            super().__init__(trainable=self.trainable)
+
+    model = PipelineModel(frozen_pipeline.with_changes(frozen_pipeline.network()), ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+    assert plain_clone_of(model)
+    assert not Early().trainable
+
+
 def test_it_is_refused_for_another_optimizer(tmp_path):
     with pytest.raises(CheckpointError, match="another model or optimizer"):
         frozen_pipeline.train(unpack("frozen_pipeline/1.0.0", tmp_path), 3, cases.sgd)

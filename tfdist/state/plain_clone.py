@@ -114,7 +114,7 @@ def _freezable(target: _Freezable) -> list[_Freezable]:
 
 
 def _flags(target: _Freezable) -> dict[int, bool]:
-    return {id(each): each._trainable for each in _freezable(target)}
+    return {id(each): getattr(each, "_trainable", True) for each in _freezable(target)}  # unset before `__init__`
 
 
 def _set_flags(model: keras.Model, flags: Mapping[int, bool]) -> None:
