@@ -13,7 +13,6 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 
 _Batch = TypeVar("_Batch")
-_OF_INITIALIZERS = ("Random", "TruncatedNormal", "ReadVariableOp", "VarHandleOp", "VarIsInitializedOp")
 
 
 def read_in_order(read: Callable[[], _Batch]) -> _Batch:
@@ -34,29 +33,28 @@ class _OrderedOperations:
 
     def __init__(self, graph: tf.Graph) -> None:
         self._create = graph._create_op_internal
-        self._last_read: list[tf.Operation] = []
+        self._control_inputs: list[tf.Operation] = []
         self._since_read = [each for each in graph.get_operations() if each.op_def.is_stateful]
-        self._may_initialize: list[tuple[tf.Operation, list[tf.Operation]]] = []  # each with its own control inputs
+        self._added: list[tuple[tf.Operation, set[tf.Operation]]] = []  # the control inputs that each was given
 
     def read(self, read: Callable[[], _Batch]) -> _Batch:
-        earlier, self._since_read = self._since_read, []
-        with tf.control_dependencies(earlier):
-            batch = read()
-        self._last_read = [each.op for each in _in_this_graph(batch)[:1]]
+        self._control_inputs, self._since_read = self._since_read, []
+        batch = read()
+        self._control_inputs = [each.op for each in _in_this_graph(batch)[:1]]
         return batch
 
     def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
         operation = self._create(*args, **kwargs)
         if operation.op_def.is_stateful:
-            if operation.type.startswith(_OF_INITIALIZERS):
-                self._may_initialize.append((operation, list(operation.control_inputs)))
-            operation._add_control_inputs(self._last_read)
+            self._added.append((operation, set(self._control_inputs) - set(operation.control_inputs)))
+            operation._add_control_inputs(self._control_inputs)
             self._since_read.append(operation)
-        # A variable is being created. TensorFlow runs its initializer without the iterator, and traces again for training.
-        while operation.type == "VarIsInitializedOp" and self._may_initialize:
-            source, inputs = self._may_initialize.pop()
-            source._remove_all_control_inputs()
-            source._add_control_inputs(inputs)
+        # A variable is being created. TensorFlow runs its initializer by itself, and traces again for training.
+        while operation.type == "VarIsInitializedOp" and self._added:
+            earlier, added = self._added.pop()
+            own = [each for each in earlier.control_inputs if each not in added]
+            earlier._remove_all_control_inputs()
+            earlier._add_control_inputs(own)
         return operation
 
 
