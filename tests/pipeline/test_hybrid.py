@@ -154,6 +154,24 @@ def test_the_losses_of_a_layer_are_weighted_once():
 
 
 @on_ranks(Layout(2, 1, "mpi"))
+def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
+    class Summing(keras.Sequential):
+        def test_step(self, data):
+            self(data[0])
+            return {"penalty": tf.distribute.get_replica_context().all_reduce("sum", sum(self.losses))}
+
+    def penalty(wrap):
+        model = Summing([keras.Input((6,)), wrap(keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized()]))])
+        model.compile()
+        model.distribute_reduction_method = "first"  # Keras 2 would sum the replicas' logs
+        return [model.evaluate(*some_data(rows=8), verbose=0, return_dict=True)["penalty"]]
+
+    expected = penalty(lambda model: model)
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        assert_close(penalty(lambda model: PipelineModel(model, 1, "gpipe", 1, [2])), expected)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
 def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     """The stages are traced once, during the first batch."""
     with tfdist.HierarchicalStrategy(pipelined=True).scope():

@@ -58,3 +58,15 @@ def test_a_sum_that_a_layer_adds_only_in_a_replica(global_batch_size, warnings):
     with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
         PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Penalized()]), 1, "gpipe", 2, "parameters")
     assert sum("adds a sum" in line for line in lines) == warnings
+
+
+def test_the_check_leaves_no_trace_that_replicas_reuse():
+    has_strategy = tf.function(lambda x: 0 * x + float(tf.distribute.has_strategy()), input_signature=[tf.TensorSpec([None, 2])])
+
+    class Asking(L.Layer):
+        def call(self, x):
+            return has_strategy(x)
+
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        model = PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Asking()]), 1, "gpipe", 2, "parameters")
+    assert model.predict(tf.ones([1, 2]), verbose=0).tolist() == [[1, 1]]

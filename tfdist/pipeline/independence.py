@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 def warn_of_batch_dependence(model: keras.Model) -> None:
     """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be meant."""
-    if reason := _padding(model) or (has_user_code(model) and _traced(model)):
+    if reason := _padding(model) or (has_user_code(model) and _traced(model, leaves_scope=tf.distribute.has_strategy())):
         _log.warning(
             "A pipeline runs layers on part of a batch at a time, so %s may train differently from the plain model: %s.",
             model.name,
@@ -42,14 +42,17 @@ def _padding(model: keras.Model) -> str:
 @contextlib.contextmanager
 def _without_strategy() -> Iterator[None]:
     """Leaves the strategy's scope, where losses such as `tf.nn.compute_average_loss` cannot be computed."""
+    was_inlining = tf.config.functions_run_eagerly()
+    tf.config.run_functions_eagerly(True)  # or a layer's `tf.function` would reuse this trace in training, on this rank alone
     distribute_lib._push_per_thread_mode(distribute_lib._get_default_replica_mode())
     try:
         yield
     finally:
         distribute_lib._pop_per_thread_mode()
+        tf.config.run_functions_eagerly(was_inlining)
 
 
-def _traced(model: keras.Model) -> str:
+def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
     found: list[str] = []
     structure = model.inputs[0] if len(model.inputs) == 1 and isinstance(model, keras.Sequential) else model.input
@@ -57,7 +60,7 @@ def _traced(model: keras.Model) -> str:
     def forward(*inputs: tf.Tensor) -> None:
         for tensor in inputs:
             label(tensor, Dependence(Form.SAMPLES))
-        with _without_strategy():
+        with _without_strategy() if leaves_scope else contextlib.nullcontext():
             outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(structure, inputs), training=False))
         analysis = Analysis(Sources(), found.append)
         for output in outputs:
@@ -73,4 +76,6 @@ def _traced(model: keras.Model) -> str:
         return "a layer combines different samples of a batch"
     except Exception:  # the user's layers may need a known batch size, or inputs that are not dense
         _log.debug("The model cannot be traced with a dynamic batch size.", exc_info=True)
+        if leaves_scope:  # an inlined function lacks AutoGraph
+            return _traced(model, leaves_scope=False)
     return found[0] if found else ""

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.keras_version import is_keras_module, keras
+from tfdist._compat.user_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis.functions import trace, why_not_per_sample
 from tfdist.dataflow.corrector import Corrector, current_corrector
@@ -52,9 +53,9 @@ def in_stage() -> bool:
 
 
 def as_stage() -> contextlib.AbstractContextManager[None]:
-    """Makes `in_stage` true for the layers that a pipeline calls outside of training."""
+    """Makes `in_stage` true for the layers that a pipeline calls in Keras's own step, which weights their losses."""
     step = step_context().step if in_replica() else None
-    if step is None or not step.is_keras_step or step.is_analyzed:
+    if step is None or not step.is_keras_step or step.is_analyzed or has_custom_step(step.model):
         return contextlib.nullcontext()
     return step.having(is_in_stage=True)
 
