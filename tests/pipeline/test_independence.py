@@ -70,3 +70,21 @@ def test_the_check_leaves_no_trace_that_replicas_reuse():
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         model = PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Asking()]), 1, "gpipe", 2, "parameters")
     assert model.predict(tf.ones([1, 2]), verbose=0).tolist() == [[1, 1]]
+
+
+def test_a_function_that_needs_autograph_is_checked_under_a_strategy():
+    @tf.function
+    def random_scale():
+        scale = tf.ones([])
+        if tf.random.uniform([]) > 0.5:
+            scale *= 2
+        return scale
+
+    class Scaled(L.Layer):
+        @tf.autograph.experimental.do_not_convert
+        def call(self, x, training=None):
+            return x * random_scale()
+
+    with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
+        PipelineModel(keras.Sequential([*centered(0), Scaled()]), 1, "gpipe", 2, "parameters")
+    assert sum("combines different samples" in line for line in lines) == 1
