@@ -50,6 +50,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self._cluster_resolver = None
         self._task_type, self._task_id = "worker", self.group.rank
         super().__init__(strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice())
+        # In a connected job TensorFlow would enter the task as a device scope, which eager code completes with CPU:0.
+        self._default_device = None
         patch_replica_context()
         patch_cond()
         count_iterators()

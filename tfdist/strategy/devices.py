@@ -149,6 +149,8 @@ def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
     cluster = tf.train.ClusterSpec({"worker": [f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True)]})
     here.configure_collective_ops(
         collective_leader=_LEADER,
+        # The leader never sees an operation's `communication_hint`, and only NCCL has a reduce-scatter. CPUs ignore it.
+        use_nccl_communication=True,
         device_filters=(f"/job:worker/task:{control.rank}",),
         scoped_allocator_enabled_ops=(),  # it would merge consecutive buckets
     )
