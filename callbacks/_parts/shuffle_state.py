@@ -11,8 +11,9 @@ from tfdist._compat.calls import Call
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.fast_forward import interleaves, validation_data
-from tfdist.data.datasets.iteration_count import catch_up, reshuffles_of, times_shuffled
+from tfdist.data.datasets.iteration_count import reshuffles_of, times_shuffled
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.datasets.resources import original_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
 _LAZY = ("ShuffleDataset", "RepeatDataset", "ConcatenateDataset", "CacheDataset")  # reading them creates iterators, or saves some
@@ -46,12 +47,9 @@ class ShuffleState:
             is_own = data.is_per_rank and data._strategy.size > 1
         own = datasets[:] if is_own else []  # the counts are rank 0's
         datasets += [validation._source.undecoded] if datasets and validation is not None else []
-        with tf.device("CPU:0"):
-            for dataset in datasets:
-                catch_up(dataset)
         # By seed, since the order within a sharded pipeline depends on the number of ranks.
         self._shuffles = [each for dataset in datasets for each in sorted(reshuffles_of(dataset), key=_seeds)]
-        lazy = [each for dataset in datasets for each in sources(dataset) if type(_original(each)).__name__.endswith(_LAZY)]
+        lazy = [each for dataset in datasets for each in sources(dataset) if type(original_of(each)).__name__.endswith(_LAZY)]
         self._inexact = {each for dataset in [*own, *(each._inputs()[-1] for each in lazy)] for each in reshuffles_of(dataset)}
 
     def _counts(self, earlier: dict[int, int] | None = None) -> list[int]:
@@ -116,9 +114,5 @@ class ShuffleState:
         self._has_warned = True
 
 
-def _original(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    return getattr(dataset, "tfdist_original", dataset)
-
-
 def _seeds(shuffle: tf.data.Dataset) -> tuple[int, int]:
-    return int(_original(shuffle)._seed), int(_original(shuffle)._seed2)
+    return int(shuffle._seed), int(shuffle._seed2)

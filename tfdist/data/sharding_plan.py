@@ -19,6 +19,8 @@ _INSTEAD = {
     "flat_map": "map after it",
     "interleave": "map after it",
     "to a file": "cache in memory",
+    "between passes": "shuffle and augment after `cache`",
+    "shuffle cannot": "shuffle before `map`",
     "cached batches": "cache before `batch`",
 }
 _SMALL_BYTES = 1024
@@ -119,7 +121,10 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     if reason or not node.inputs:
         return ShardingPlan(node, "global", reason=reason)
     is_end = is_end and node.kind in ORDER
-    return ShardingPlan(node, "local", tuple(_of_batches(each, is_end=is_end) for each in node.inputs))
+    inputs = tuple(_of_batches(upstream, is_end=is_end) for upstream in node.inputs)
+    if node.kind == "shuffle":
+        return _of_shuffle(node, inputs[0], "local")
+    return ShardingPlan(node, "local", inputs)
 
 
 def _of_samples(node: Node) -> ShardingPlan:
@@ -127,6 +132,8 @@ def _of_samples(node: Node) -> ShardingPlan:
     if reason:
         return ShardingPlan(node, "global", reason=reason)
     inputs = tuple(map(_of_samples, node.inputs))
+    if node.kind == "shuffle":
+        return _of_shuffle(node, inputs[0], "unmapped")
     if node.kind == "map":
         reason = _why_not_deferred(node, inputs)
         return ShardingPlan(node, "global", reason=reason) if reason else ShardingPlan(node, "local", inputs)
@@ -135,7 +142,18 @@ def _of_samples(node: Node) -> ShardingPlan:
     return ShardingPlan(node, "local" if node.kind == "cache" else "unmapped", inputs)
 
 
+def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPlan:
+    """A shuffle is rebuilt only for the sake of a map before it, since finding its seed generator is costly."""
+    if not upstream.is_sharded:
+        return ShardingPlan(node, "global", (_all_global(upstream),))
+    if reason := node.why_global():
+        return ShardingPlan(node, "global", reason=reason)
+    return ShardingPlan(node, scope, (upstream,))
+
+
 def _why_global(node: Node) -> str:
+    if node.kind == "shuffle":
+        return ""  # see `_of_shuffle`
     if node.kind not in (*ORDER, "map", "cache", "zip"):
         return f"{node.kind} needs all samples" if node.inputs else ""
     return node.why_global()

@@ -20,6 +20,7 @@ from tfdist.comm.reducers.selection import ALGORITHMS
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
 from tfdist.data.datasets.global_input import InputCheck
+from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.diagnosis import explain_difference
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
@@ -178,6 +179,8 @@ def assemble(options: Options) -> Assembly:
         # It is saved before "compression", whose residuals it may still be writing.
         runner.state.register("background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy)
     synchronize_process_settings(world, control, coordinator)
+    if world.has_peers:
+        redirect_cached_reads()
     if isinstance(runner.recovery, ElasticRecovery):
         publish_backend(backend.name, runner.recovery.members, coordinator)
         runner.recovery.share_start()

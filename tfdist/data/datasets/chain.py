@@ -12,6 +12,7 @@ import tensorflow as tf
 from tensorflow.python.data.util import structure
 
 from tfdist.data.batches import with_unknown_batch_size
+from tfdist.data.datasets.resources import graph_of, original_of, resource_of
 from tfdist.data.fingerprint import fingerprint_of
 from tfdist.data.map_analysis.functions import called_graphs, why_not_per_sample, why_not_pure
 from tfdist.data.sharding_plan import BATCHES, Node
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 _KINDS = {"parallel_map": "map", "parallel_batch": "batch"}
 _MAX_FACTS = 8
 _STRING_BYTES = 64
+_MAX_SERIALIZED_BYTES = 256 * 2**20  # serializing a dataset briefly holds several copies of its arrays
+_FIXED_SOURCES = ("csv", "range", "sparse_tensor_slice", "tensor", "tensor_slice")
+_VARIABLE_READS = ("ReadVariableOp", "ResourceGather", "ResourceGatherNd")
 
 
 def unseeded_shuffle(dataset: tf.data.Dataset) -> bool:
@@ -67,6 +71,44 @@ def batch_size_of(*transformations: tf.data.Dataset) -> int | None:
 def has_state(dataset: tf.data.Dataset) -> bool:
     """Whether functions in a pipeline draw random numbers, or call Python."""
     return any(why_not_pure(graph) for inner in sources(dataset) for graph in _graphs(inner))
+
+
+def is_unordered(dataset: tf.data.Dataset) -> bool:
+    """Whether a transformation was given `deterministic=False`."""
+    if "ParallelInterleave" not in type(dataset).__name__:
+        return getattr(dataset, "_deterministic", None) == "false"
+    if not hasattr(dataset, "tfdist_is_unordered"):
+        # Only its graph has the argument. Its input, such as file names, is small enough to serialize.
+        nodes = [node for node in graph_of(dataset).node if node.op.startswith("ParallelInterleave")]
+        dataset.tfdist_is_unordered = any(node.attr["deterministic"].s == b"false" for node in nodes)
+    return bool(dataset.tfdist_is_unordered)
+
+
+def is_repeatable(dataset: tf.data.Dataset) -> bool:
+    """Whether every pass is known to yield the same elements in the same order. Files and lookup tables count as constant."""
+    return not has_state(dataset) and not any(map(_may_vary, sources(dataset)))
+
+
+def _may_vary(dataset: tf.data.Dataset) -> bool:
+    """Whether a transformation with pure functions may treat the same input differently in another pass."""
+    original = original_of(dataset)
+    if hasattr(original, "_seed2"):
+        return getattr(original, "_reshuffle_each_iteration", True) is not False
+    if isinstance(dataset, tf.compat.v1.data.Dataset):  # a wrapper that hides its transformation
+        return True
+    if len(sources(dataset)) == 1 and _kind(dataset) not in _FIXED_SOURCES:
+        return True
+    if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):  # possibly another dataset
+        return True
+    if is_unordered(dataset) or dataset.options().deterministic is False:
+        return True
+    return any(op.type in _VARIABLE_READS for op in operations(dataset))
+
+
+def _held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+    """The arrays of a source, and what the functions of a transformation have captured."""
+    captured = [tensor for graph in _graphs(dataset) for tensor in graph.external_captures]
+    return [*getattr(dataset, "_tensors", []), *captured]
 
 
 def operations(dataset: tf.data.Dataset) -> list[tf.Operation]:
@@ -116,19 +158,55 @@ def _kind(dataset: tf.data.Dataset) -> str:
 
 def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool) -> str:
     if kind == "map":
-        try:
-            graph = (retraced_for_shards(dataset) if is_batched else dataset)._map_func.function.graph
-        except Exception as error:  # the user's function needs the batch size that it was written for
-            return f"its function does not accept a shard of a batch ({type(error).__name__})"
-        reason = why_not_per_sample(graph) if is_batched else why_not_pure(graph)
+        reason = _why_not_for_shards(dataset) if is_batched else why_not_pure(dataset._map_func.function.graph)
         return reason and f"its function {reason}"
     if kind == "cache" and dataset._filename.numpy():
         return "cache writes all samples to a file"
+    if kind == "cache" and not is_repeatable(dataset):
+        return "cache keeps one pass over data that may differ between passes"
+    if kind == "shuffle" and (_held_bytes(dataset) > _MAX_SERIALIZED_BYTES or resource_of(dataset) is None):
+        return "shuffle cannot be moved, as its source is large or cannot be serialized"
     if kind == "unbatch" and not _before_batch(dataset._inputs()[0]):
         return "unbatch needs whole batches"
     if kind == "padded_batch" and any(int(size) < 0 for shape in tf.nest.flatten(dataset._padded_shapes) for size in shape):
         return "padded_batch needs the longest sample"
     return ""
+
+
+def _held_bytes(dataset: tf.data.Dataset) -> int:
+    total = 0
+    for transformation in sources(dataset):
+        for tensor in _held_tensors(transformation):
+            if tensor.dtype == tf.string and tf.executing_eagerly():
+                total += int(tf.strings.length(tensor).numpy().sum(dtype=np.int64))
+            else:
+                total += (tensor.shape.num_elements() or 0) * tensor.dtype.size
+    return total
+
+
+def _why_not_for_shards(dataset: tf.data.Dataset) -> str:
+    """Why the function of a `map` of batches cannot be applied to shards."""
+    if reason := why_not_pure(dataset._map_func.function.graph):
+        return reason
+    try:
+        retraced = retraced_for_shards(dataset)
+    except Exception as error:  # the user's function needs the batch size that it was written for
+        return f"does not accept a shard of a batch ({type(error).__name__})"
+    if retraced is not dataset and retraced.tfdist_has_changed:
+        return "uses Python values that have changed since `map` was called"
+    return why_not_per_sample(retraced._map_func.function.graph)
+
+
+def _computation(dataset: tf.data.Dataset) -> list[object]:
+    """What the function of a `map` computes, without the names that differ from trace to trace."""
+    ops = operations(dataset)
+    positions = {op: position for position, op in enumerate(ops)}
+    computation: list[object] = []
+    for op in ops:
+        names = [attribute.name for attribute in op.op_def.attr if "func" not in attribute.type]
+        inputs = [(positions[tensor.op], tensor.value_index) for tensor in op.inputs]
+        computation.append((op.type, inputs, [op.node_def.attr[name] for name in names]))
+    return [*computation, *(tensor.ref() for tensor in _held_tensors(dataset))]
 
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
@@ -140,12 +218,17 @@ def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
 
 
 def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """A `map` of batches, with its function traced again for any batch size."""
+    """A `map` of batches for any batch size; its function is traced again only if the size was static."""
+    batches = dataset._inputs()[0]
+    spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
+    if spec == batches.element_spec:
+        return dataset
     if not hasattr(dataset, "tfdist_retraced"):
-        batches = dataset._inputs()[0]
-        spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
         any_batches = tf.data.experimental.from_variant(tf.data.experimental.to_variant(batches), spec)
-        dataset.tfdist_retraced = any_batches.map(dataset._map_func._func)
+        retraced = any_batches.map(dataset._map_func._func)
+        # The script may since have rebound a name that the function reads, as a loop does.
+        retraced.tfdist_has_changed = _computation(batches.map(dataset._map_func._func)) != _computation(dataset)
+        dataset.tfdist_retraced = retraced
     return dataset.tfdist_retraced
 
 

@@ -19,7 +19,7 @@ from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.global_input import GlobalInput
-from tfdist.data.datasets.iteration_count import catch_up, first_unshuffled
+from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
@@ -103,8 +103,6 @@ class RankDataset(input_lib.DistributedDataset):
         self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
         with tf.device("CPU:0"):
             dataset = source.dataset  # federated clients change from round to round
-            if tf.executing_eagerly():
-                catch_up(dataset)
             iterator = RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
         if tf.executing_eagerly():
             weakref.finalize(iterator, _drop, iterator.__dict__).atexit = False

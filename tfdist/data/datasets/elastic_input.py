@@ -28,7 +28,7 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_map import unmapped_batches
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.global_input import GlobalInput, in_order, READ_AHEAD_STEPS
-from tfdist.data.datasets.iteration_count import catch_up, first_unshuffled
+from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
@@ -68,9 +68,7 @@ def as_iterated(data: object, world: World) -> object:
         return data
     shards_maps = data.options().experimental_distribute.auto_shard_policy != tf.data.experimental.AutoShardPolicy.DATA
     plan = GlobalInput(rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True).plan
-    dataset = unmapped_batches(plan).dataset
-    catch_up(dataset)
-    return dataset
+    return unmapped_batches(plan).dataset
 
 
 class _ElasticInput(BatchSource):

@@ -12,7 +12,8 @@ from tfdist.cluster.notice import notice
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
-from tfdist.data.datasets.iteration_count import advance_nested_shuffles, catch_up, shuffles_of
+from tfdist.data.datasets.iteration_count import advance_nested_shuffles, shuffles_of
+from tfdist.data.datasets.resources import original_of
 
 _log = logging.getLogger(__name__)
 _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
@@ -95,7 +96,6 @@ def replay_pass(
 ) -> None:
     """Changes the order as reading up to `limit` elements does."""
     with tf.device("CPU:0"):
-        catch_up(dataset)
         if not reads:
             iterate(dataset)
             advance_nested_shuffles(dataset)
@@ -107,6 +107,6 @@ def replay_pass(
 def _without_decoding(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """A pipeline up to the last transformation that decides the order or the end of a pass."""
     last = dataset
-    while len(last._inputs()) == 1 and not any(kind in type(getattr(last, "tfdist_original", last)).__name__ for kind in _ORDERING):
+    while len(last._inputs()) == 1 and not any(kind in type(original_of(last)).__name__ for kind in _ORDERING):
         (last,) = last._inputs()
     return last.with_options(dataset.options())

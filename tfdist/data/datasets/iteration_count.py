@@ -3,14 +3,13 @@
 import functools
 
 import tensorflow as tf
-from tensorflow.core.framework import graph_pb2
 from tensorflow.python.data.ops import iterator_ops
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.resources import graph_of, original_of
 
 _COUNT = "tfdist_iterated"
-_IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
 
 
 @patch("Each iterator reshuffles a dataset, also one that the user creates to look at a batch, and tf.data does not count them.")
@@ -32,20 +31,18 @@ def count_iterators(patch: Patch) -> None:
 
 
 def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """The shuffles and random sources of a pipeline, the last first."""
-    return [each for each in sources(dataset) if hasattr(each, "_seed2") or hasattr(each, "tfdist_original")]
+    """The user's shuffles and random sources that a pipeline draws from, the last first."""
+    return [original for original in map(original_of, sources(dataset)) if hasattr(original, "_seed2")]
 
 
 def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """Those that give each iterator another order."""
-    originals = {each: getattr(each, "tfdist_original", each) for each in shuffles_of(dataset)}
-    return [each for each, original in originals.items() if getattr(original, "_reshuffle_each_iteration", True)]
+    """The shuffles and random sources that give each iterator another order."""
+    return [shuffle for shuffle in shuffles_of(dataset) if getattr(shuffle, "_reshuffle_each_iteration", True)]
 
 
 def times_shuffled(shuffle: tf.data.Dataset) -> int:
-    """How many iterators were created over a shuffle, including those that `catch_up` has yet to create."""
-    pending = getattr(getattr(shuffle, "tfdist_original", None), _COUNT, 0) - getattr(shuffle, "tfdist_replayed", 0)
-    return int(getattr(shuffle, _COUNT, 0) + pending)
+    """How many iterators were created over a user's shuffle and its rebuilt versions."""
+    return getattr(shuffle, _COUNT, 0)
 
 
 def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
@@ -55,35 +52,23 @@ def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
 
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
     """Does to the order what reading from a new iterator does: only then does a shuffle create the iterator of its input."""
-    for upstream in (each for shuffle in shuffles_of(dataset) for each in shuffle._inputs()):
+    shuffles = [source for source in sources(dataset) if hasattr(original_of(source), "_seed2")]
+    for upstream in (source for shuffle in shuffles for source in shuffle._inputs()):
         if shuffles_of(upstream):
             uncounted_iterator(upstream)
 
 
 def iteration_count(dataset: object) -> int:
     """How many iterators were created over a dataset that shuffles; 0 for anything else."""
-    versions = [dataset, getattr(dataset, "tfdist_rewritten", dataset)] if isinstance(dataset, tf.data.Dataset) else []
-    return max((getattr(each, _COUNT, 0) for version in versions for each in sources(version)), default=0)
+    if not isinstance(dataset, tf.data.Dataset):
+        return 0
+    return max(map(times_shuffled, shuffles_of(dataset)), default=0)
 
 
 def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
     """Creates iterators until there have been `times`, so that the next one has the same order as elsewhere."""
     for _ in range(times - iteration_count(dataset)):
         iter(dataset)
-
-
-def catch_up(dataset: tf.data.Dataset) -> None:
-    """Iterates our copies of the user's shuffles as often as the originals were, so that the order is that of one process."""
-    for each in sources(dataset):
-        original = getattr(each, "tfdist_original", None)
-        while original is not None and each.tfdist_replayed < getattr(original, _COUNT, 0):
-            each.tfdist_replayed += 1
-            iter(each)
-
-
-def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
-    """The graph that creates a dataset, including its source arrays."""
-    return graph_pb2.GraphDef.FromString(dataset._as_serialized_graph(external_state_policy=_IGNORE).numpy())
 
 
 def first_unshuffled(dataset: tf.data.Dataset) -> object:

@@ -20,6 +20,7 @@ from tfdist.data.batches import local_batch_size, take_shard
 from tfdist.data.datasets.chain import facts_of, operations, sources, static_batch_size
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
+from tfdist.data.datasets.rewrites import with_own_caches
 from tfdist.data.fingerprint import accumulate
 from tfdist.data.partial_reads import FINGERPRINT_KEY, SHARDS_KEY
 from tfdist.errors import UnsupportedError
@@ -162,6 +163,6 @@ def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int])
         return dataset.take(0)
     index = readers.index(world.rank) if readers else world.rank
     shards = ([index], count) if readers else (world.parts, world.num_replicas)
-    own = distribute._AutoShardDataset(dataset, count, index)
+    own = distribute._AutoShardDataset(with_own_caches(dataset, f".shard{index}of{count}"), count, index)
     size = static_batch_size(dataset)
     return own if size is None else own.rebatch(max(local_batch_size(size, *shards), 1))

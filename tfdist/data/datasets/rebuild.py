@@ -8,6 +8,7 @@ from tensorflow.python.data.util import nest
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.chain import batch_size_of
 from tfdist.data.datasets.fast_map import wrap_variant
+from tfdist.data.datasets.resources import original_of, resource_of
 from tfdist.data.sharding_plan import Node
 
 # AutoGraph would spend a second of the first step on these functions.
@@ -20,32 +21,31 @@ def reapply(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Uses the seeds that were drawn for the user's shuffle; the public method would draw others."""
-    original = getattr(given, "tfdist_original", given)
+    """Shares the seed generator of the user's shuffle, so that a pass over either one reshuffles both."""
+    original = original_of(given)
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
         buffer_size=original._buffer_size,
         seed=original._seed,
         seed2=original._seed2,
-        seed_generator=tf.raw_ops.DummySeedGenerator(),
+        seed_generator=resource_of(original),
         reshuffle_each_iteration=original._reshuffle_each_iteration,
         **dataset._flat_structure,
     )
     shuffled = wrap_variant(variant, dataset.element_spec, dataset)
-    shuffled.tfdist_original, shuffled.tfdist_replayed = original, 0  # for `catch_up`
+    shuffled.tfdist_original = original
     return shuffled
 
 
 def _repeat(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
     """TensorFlow fuses a shuffle with an adjacent repeat, which changes later epochs' order: those written apart stay apart."""
     (upstream,) = given._inputs()
-    is_adjacent = "Shuffle" in type(getattr(upstream, "tfdist_original", upstream)).__name__
+    is_adjacent = "Shuffle" in type(original_of(upstream)).__name__
     return (dataset if is_adjacent else dataset.with_options(tf.data.Options())).repeat(given._count)
 
 
 _SKIPPED = ("assert_cardinality", "options", "prefetch", "unbatch")
 _REAPPLY: dict[str, Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset]] = {
-    "batch": lambda given, dataset: dataset.batch(given._batch_size, given._drop_remainder),
     "cache": lambda given, dataset: dataset.cache(),
     "repeat": _repeat,
     "shard": lambda given, dataset: dataset.shard(given._num_shards, given._index),

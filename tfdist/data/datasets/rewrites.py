@@ -1,16 +1,24 @@
 """Rewrites of a pipeline that would go wrong on several ranks."""
 
+import functools
 import logging
+from collections.abc import Callable
 
 import tensorflow as tf
+from tensorflow.python.data.ops import dataset_ops
 
-from tfdist.data.datasets.chain import call_mapped, read_chain, sources
-from tfdist.data.datasets.iteration_count import graph_of
-from tfdist.data.datasets.rebuild import on_element, reapply, remap
-from tfdist.data.sharding_plan import Node, ORDER
+from tfdist._compat.patches import Patch, patch
+from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
+from tfdist.data.datasets.global_input import in_order
+from tfdist.data.datasets.iteration_count import count_iterators
+from tfdist.data.datasets.rebuild import Batching, on_element, reapply, remap
+from tfdist.data.datasets.resources import resource_of
+from tfdist.data.sharding_plan import Node
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
+_Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
+"""Takes a user's cache and its rebuilt input; returns the replacement, or None if there can be none."""
 
 
 def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
@@ -18,57 +26,151 @@ def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
 
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
-    cache("file")           cache("file.rank1")
+    cache("file")           cache("file.rank1"), unless the file is complete
     ```
 
     The dataset is returned as it is if it needs no rewrite, or if a later transformation cannot be reapplied; then the comparison
     of fingerprints shows whether it mattered.
     """
-    if any(map(_is_unordered, sources(dataset))) and rank == 0:
+    if any(map(is_unordered, sources(dataset))) and rank == 0:
         _log.info("The data is read in order despite deterministic=False: all ranks must read the same samples.")
-    if not _needs_rewrite(dataset):
+    for cache in filter(_is_cache, sources(dataset)):
+        file = _file_of(cache)
+        if file and not _has_rank_file(cache) and not tf.io.gfile.exists(f"{file}.index"):
+            cache.tfdist_rank_file = f"{file}.rank{rank}"
+    return _rewritten(dataset)
+
+
+@patch("What a cache holds depends on who fills it, so the script must read it as `fit` does: in order, and from this rank's file.")
+def redirect_cached_reads(patch: Patch) -> None:
+    """Makes the script's own loops over a cached dataset read the rewritten one."""
+    count_iterators()
+    create = tf.data.Dataset.__iter__
+
+    @functools.wraps(create)
+    def create_rewritten(self: tf.data.Dataset) -> tf.data.Iterator:
+        caches = list(filter(_is_cache, sources(self))) if tf.executing_eagerly() else []
+        dataset = self
+        if any(any(map(_needs_rewrite, sources(cache))) and not is_repeatable(cache) for cache in caches):
+            dataset = _rewritten(dataset)
+        if caches and dataset.options().deterministic is False:
+            dataset = in_order(dataset)
+        return create(dataset)
+
+    patch.set(tf.data.Dataset, "__iter__", create_rewritten)
+
+
+def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
+    """A pipeline with separate caches, for sharding by file, which would fill the user's with one shard or read all from them."""
+
+    def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
+        replacements = vars(cache).setdefault("tfdist_shard_caches", {})  # the next `fit` finds them filled
+        if suffix not in replacements:
+            file = _file_of(cache)
+            replacements[suffix] = upstream.cache(file + suffix if file else "")
+        return replacements[suffix]
+
+    rebuilt = _rebuild(read_chain(dataset), _is_cache, recache)
+    if not isinstance(rebuilt, Node):
+        return rebuilt
+    _log.warning(
+        "With the policy FILE, a `cache` before `%s` holds only this rank's files, and if it is already filled, every rank trains "
+        "on all of them. Do not iterate this dataset yourself, or cache after that transformation.",
+        rebuilt.kind,
+    )
+    return dataset
+
+
+def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    if not any(map(_needs_rewrite, sources(dataset))):
         return dataset
-    if not hasattr(dataset, "tfdist_rewritten"):  # once, so that the next `fit` continues the sequence of shuffles
-        dataset.tfdist_rewritten = _rewrite(read_chain(dataset), rank)
-    return dataset.tfdist_rewritten
-
-
-def _needs_rewrite(dataset: tf.data.Dataset) -> bool:
-    return any(_is_unordered(each) or _cache_file(each) for each in sources(dataset))
-
-
-def _cache_file(dataset: tf.data.Dataset) -> str:
-    return dataset._filename.numpy().decode() if "Cache" in type(dataset).__name__ else ""
-
-
-def _is_unordered(dataset: tf.data.Dataset) -> bool:
-    if "ParallelInterleave" not in type(dataset).__name__:
-        return getattr(dataset, "_deterministic", None) == "false"
-    # Only its graph has the argument. Its input, such as file names, is small enough to serialize.
-    graph = graph_of(dataset)
-    return any(node.op.startswith("ParallelInterleave") and node.attr["deterministic"].s == b"false" for node in graph.node)
-
-
-def _rewrite(node: Node, rank: int) -> tf.data.Dataset:
-    given = node.dataset
-    if not _needs_rewrite(given):
-        return given
-    if len(node.inputs) == 1:
-        upstream = _rewrite(node.inputs[0], rank)
-        if node.kind == "map":
-            return remap([node], on_element(lambda element: call_mapped(given, element), upstream), upstream)
-        if node.kind == "parallel_interleave":
-            arguments = (given._map_func._func, given._cycle_length, given._block_length, given._num_parallel_calls)
-            return upstream.interleave(*arguments, deterministic=True)
-        if _cache_file(given):
-            return upstream.cache(f"{_cache_file(given)}.rank{rank}")
-        if node.kind in (*ORDER, "batch", "cache") and node.kind != "unbatch":
-            return reapply(node, upstream)
-    if file := next(filter(None, map(_cache_file, sources(given))), ""):
+    files = tuple(_file_of(cache) for cache in sources(dataset) if _has_rank_file(cache))
+    versions = vars(dataset).setdefault("tfdist_rewritten", {})
+    if files not in versions:
+        versions[files] = _rebuild(read_chain(dataset), _needs_rewrite, _same_cache)
+    rebuilt = versions[files]
+    if isinstance(rebuilt, Node):
         raise UnsupportedError(
             "Each rank needs its own cache file, which cannot be arranged before this transformation: use `cache()` in memory, "
             "or cache after it.",
-            cache=file,
-            transformation=node.kind,
+            cache=files[0],
+            transformation=rebuilt.kind,
         )
-    return given
+    return rebuilt
+
+
+def _is_cache(dataset: tf.data.Dataset) -> bool:
+    return type(dataset).__name__ == "CacheDataset"
+
+
+def _file_of(cache: tf.data.Dataset) -> str:
+    return cache._filename.numpy().decode()
+
+
+def _has_rank_file(dataset: tf.data.Dataset) -> bool:
+    return hasattr(dataset, "tfdist_rank_file")
+
+
+def _needs_rewrite(dataset: tf.data.Dataset) -> bool:
+    return is_unordered(dataset) or _has_rank_file(dataset)
+
+
+def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset | None:
+    if file := _file_of(cache):
+        return upstream.cache(getattr(cache, "tfdist_rank_file", file))
+    if resource_of(cache) is None:
+        return None
+    return _SharedCacheDataset(upstream, cache)
+
+
+class _SharedCacheDataset(dataset_ops.UnaryUnchangedStructureDataset):
+    """Caches a dataset in the memory of a user's cache, which has the same elements."""
+
+    def __init__(self, upstream: tf.data.Dataset, cache: tf.data.Dataset) -> None:
+        self._owner = cache  # its resource is deleted with it
+        variant = tf.raw_ops.CacheDatasetV2(
+            input_dataset=upstream._variant_tensor, filename="", cache=resource_of(cache), **upstream._flat_structure
+        )
+        super().__init__(upstream, variant)
+
+
+def _rebuild(node: Node, must_change: Callable[[tf.data.Dataset], bool], recache: _Recache) -> tf.data.Dataset | Node:
+    """Rebuilds what must change, and all after it. Returns a transformation instead if it keeps a cache from changing."""
+    changing = list(filter(must_change, sources(node.dataset)))
+    if not changing:
+        return node.dataset
+    inputs = [_rebuild(upstream, must_change, recache) for upstream in node.inputs]
+    for upstream in inputs:
+        if isinstance(upstream, Node):
+            return upstream
+    if not must_change(node.dataset) and all(new is old.dataset for new, old in zip(inputs, node.inputs, strict=True)):
+        return node.dataset
+    rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else _apply(node, inputs)
+    if rebuilt is not None:
+        return rebuilt
+    return node if any(map(_is_cache, changing)) else node.dataset
+
+
+def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
+    """A user's transformation of other inputs, in order; None if it cannot be reapplied."""
+    original, upstream = node.dataset, inputs[0]
+    call = on_element(lambda element: call_mapped(original, element), upstream)
+    match node.kind:
+        case "map":
+            return remap([node], call, upstream)
+        case "parallel_interleave":
+            lengths = original._cycle_length, original._block_length
+            return upstream.interleave(call, *lengths, original._num_parallel_calls, deterministic=True)
+        case "options":
+            return upstream.with_options(original.options())
+        case "prefetch":
+            return upstream.prefetch(original._buffer_size)
+        case "assert_cardinality":
+            return upstream.apply(tf.data.experimental.assert_cardinality(original.cardinality()))
+        case "batch":
+            return Batching(node).global_batches(upstream)
+        case "shuffle" if resource_of(original) is None:
+            return None
+        case "repeat" | "shard" | "shuffle" | "skip" | "take":
+            return reapply(node, upstream)
+    return None

@@ -24,7 +24,7 @@ _Element = tuple[tf.Tensor, tuple[object, ...]]  # the fingerprint of a global b
 
 
 def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
-    """Builds the replacement of a transformation once, so that the next `fit` continues its shuffles and finds its caches."""
+    """Builds the replacement of a transformation once, so that the next `fit` finds its caches."""
 
     def cached(*arguments: Any) -> _Built:
         *others, plan = arguments
@@ -148,7 +148,7 @@ def unmapped(plan: ShardingPlan) -> Unmapped:
     if node.kind == "map":
         return Unmapped(upstream.dataset, lambda sample: call_mapped(node.dataset, upstream.apply(sample)), [*maps, node])
     if node.kind == "cache":
-        # The order is cached too: what is shuffled before a cache is shuffled once.
+        # The plan keeps a cache local only if all passes are equal, so this one cannot differ from the user's.
         return Unmapped(upstream.dataset.cache(), _memoized(upstream.apply, node.dataset), maps)
     return Unmapped(reapply(node, upstream.dataset), upstream.apply, maps)
 

@@ -1,0 +1,151 @@
+"""A script and the pipelines that are rebuilt from its datasets read what they would in one process, in any sequence of passes."""
+
+import os
+import random
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.data.chains import files, images
+from tests.harness import Layout, on_ranks
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.data.datasets import chain
+from tfdist.data.datasets.elastic_map import unmapped_batches
+from tfdist.data.datasets.global_input import GlobalInput
+from tfdist.data.datasets.per_rank import _shard_files
+from tfdist.data.datasets.rewrites import rewrite_for_ranks
+
+Dataset = tf.data.Dataset
+WORLD = World(0, Topology(("a", "b"), (1, 1)))
+
+
+def whole(dataset):
+    return [batch.numpy().tolist() for batch in dataset]
+
+
+def first_halves(dataset):
+    """What rank 0 of two must get, read by plain tf.data."""
+    return [batch[: (len(batch) + 1) // 2] for batch in whole(dataset)]
+
+
+def sharded(dataset):
+    return [shard.numpy().tolist() for _, shard in GlobalInput(rewrite_for_ranks(dataset, 0), WORLD).dataset]
+
+
+def elastic(dataset):
+    batches = unmapped_batches(GlobalInput(rewrite_for_ranks(dataset, 0), WORLD, is_whole=True).plan)
+    replica, count = tf.constant(0, tf.int64), tf.constant(2, tf.int64)
+    shards = batches.dataset.flat_map(lambda *batch: batches.shard(batch if len(batch) > 1 else batch[0], [replica], count))
+    return [shard.numpy().tolist() for (shard,) in shards]
+
+
+def random_datasets(seed, offset):
+    """Two pipelines with a common start. None stops before the end of its input, where prefetching would be a race."""
+    draw = random.Random(seed)
+    transformations = [
+        *[lambda data: data.map(lambda x: x + 100)] * 2,
+        *[lambda data: data.shuffle(20, seed=draw.choice([None, 1]))] * 3,
+        *[lambda data: data.cache()] * 2,
+        lambda data: data.shuffle(20, seed=draw.choice([None, 2]), reshuffle_each_iteration=False),
+        lambda data: data.map(lambda x: x + offset),
+        lambda data: data.map(lambda x: -x, num_parallel_calls=1, deterministic=False),
+        lambda data: data.repeat(2),
+        lambda data: data.skip(1),
+        lambda data: data.prefetch(1),
+    ]
+
+    def extend(data, most):
+        for transform in draw.choices(transformations, k=draw.randint(1, most)):
+            data = transform(data)
+        return data
+
+    tf.random.set_seed(seed)
+    common = extend(Dataset.range(15).map(lambda x: 2 * x), 3)
+    return [extend(extend(common, 2).batch(4), 2) for _ in range(2)]
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("TFDIST_TEST_SEEDS", "16"))))
+def test_random_passes_over_random_pipelines(seed):
+    def passes(read):
+        offset = tf.Variable(0, dtype=tf.int64)
+        datasets = random_datasets(seed, offset)
+        draw = random.Random(-seed - 1)
+        for reader in draw.sample([whole, read] * 3, 6):
+            yield reader(draw.choice(datasets))
+            offset.assign_add(1000)
+
+    assert list(passes(elastic if seed % 4 == 3 else sharded)) == list(passes(first_halves))
+
+
+def with_noise(x, seed):
+    return x + tf.random.stateless_uniform([], seed, maxval=1000, dtype=tf.int64)
+
+
+FIXED = {
+    "random map": lambda: Dataset.range(8).map(lambda x: tf.random.uniform([])).map(abs).cache().batch(4),
+    "augment": lambda: Dataset.range(8).apply(tfdist.data.augment(with_noise, seed=1)).batch(4).cache(),
+    "list_files": lambda: Dataset.list_files(files("images/*/*")).map(tf.strings.upper).cache().batch(4),
+    "image folder": lambda: images().map(lambda x, y: x / 2).cache(),
+    "unseeded, shuffled once": lambda: Dataset.range(20).map(abs).shuffle(20, reshuffle_each_iteration=False).batch(4),
+    "rampable": lambda: tfdist.data.rampable(Dataset.range(20).shuffle(20).map(abs), 4).cache(),
+    "split_dataset": lambda: keras.utils.split_dataset(Dataset.range(20).shuffle(20), 0.5)[0].map(abs).batch(4),
+    "captured dataset": lambda: nested(Dataset.range(20).shuffle(20)).map(abs).batch(4).cache(),
+}
+
+
+def nested(dataset):
+    return Dataset.range(1).flat_map(lambda _: dataset)
+
+
+@pytest.mark.parametrize("name", FIXED)
+def test_a_fixed_order_is_the_same_whoever_reads_first(name):
+    tf.random.set_seed(None)
+    for first, second in ((first_halves, sharded), (sharded, first_halves)):
+        dataset = FIXED[name]()
+        assert first(dataset) == second(dataset)
+
+
+@pytest.mark.parametrize("drop_remainder", [False, True])
+def test_a_function_keeps_the_python_values_that_map_saw(drop_remainder):
+    scale = 2
+    dataset = Dataset.range(4).batch(4, drop_remainder).map(lambda x: x * scale)
+    scale = 3
+    assert sharded(dataset) == [[0, 2]]
+
+
+def test_a_large_source_is_not_serialized(monkeypatch):
+    monkeypatch.setattr(chain, "_MAX_SERIALIZED_BYTES", 63)
+    monkeypatch.setattr(chain, "resource_of", None)
+    samples = Dataset.from_tensor_slices(np.arange(8))
+    assert not GlobalInput(samples.map(abs).shuffle(8).batch(4), WORLD).plan.is_sharded
+    assert GlobalInput(samples.shuffle(8).map(abs).batch(4), WORLD).plan.is_sharded
+
+
+@pytest.mark.parametrize("is_filled", [False, True])
+def test_sharding_by_file_leaves_the_cache_to_the_script(is_filled):
+    names = files("*.txt")
+    dataset = tf.data.TextLineDataset(names).cache().shuffle(30).batch(4).prefetch(1)
+    if is_filled:
+        whole(dataset)
+    assert sorted(sum(whole(_shard_files(dataset, WORLD, ())), [])) == list(tf.data.TextLineDataset(names[::2]).as_numpy_iterator())
+    assert sum(map(len, dataset)) == 24
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_predictions_match_the_labels_of_a_cached_shuffle():
+    rank = tfdist.distribute().rank
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, kernel_initializer="ones")])
+    values = np.arange(15, dtype="float32")[:, None]
+    cases = [("", False, True), ("", True, True), ("", True, False), ("cache", False, True), (f"filled{rank}", True, True)]
+    for file, is_filled, deterministic in cases:
+        samples = Dataset.from_tensor_slices((values, values / 2)).shuffle(15)
+        data = samples.map(lambda x, y: (x / 2, y), 4, deterministic).batch(4).cache(file)
+        if is_filled:
+            list(data)
+        for part in (data, data.take(2), data.skip(2)):
+            predicted = model.predict(part, verbose=0)
+            np.testing.assert_array_equal(predicted, np.concatenate([y for _, y in part]))

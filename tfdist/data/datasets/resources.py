@@ -1,0 +1,48 @@
+"""The resources in which tf.data keeps state between passes: the seed generator of a shuffle, and the contents of a cache.
+
+A rebuilt pipeline must never hold a second copy of state that could diverge from the script's. It uses the resource of the user's
+transformation where it can. Where it cannot, and passes may differ, it reads the user's transformation itself.
+"""
+
+import tensorflow as tf
+from google.protobuf.message import DecodeError
+from tensorflow.core.framework import graph_pb2
+
+_IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
+
+
+def original_of(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """The user's shuffle, if this is a rebuilt one; otherwise the dataset itself."""
+    return getattr(dataset, "tfdist_original", dataset)
+
+
+def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
+    """The graph that creates a dataset, including its source arrays."""
+    return graph_pb2.GraphDef.FromString(dataset._as_serialized_graph(external_state_policy=_IGNORE).numpy())
+
+
+def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
+    """The handle of the resource of a `shuffle` or an in-memory `cache`; None if the dataset cannot be serialized.
+
+    The kernel creates the resource, and reveals its name only in the dataset's graph. The handle is valid while the dataset lives.
+    """
+    original = original_of(dataset)
+    if not tf.executing_eagerly():
+        return None
+    if not hasattr(original, "tfdist_resource"):
+        original.tfdist_resource = _read_handle(original)
+    return original.tfdist_resource
+
+
+def _read_handle(dataset: tf.data.Dataset) -> tf.Tensor | None:
+    try:
+        graph = graph_of(dataset)
+    except (tf.errors.OpError, DecodeError):
+        return None
+    nodes = {node.name: node for node in graph.node}
+    last = next((nodes[node.input[0]] for node in graph.node if node.op == "_Retval"), None)
+    if last is None or last.op not in ("ShuffleDatasetV3", "CacheDatasetV2"):
+        return None
+    handle = nodes[last.input[-1]].attr["value"].tensor
+    with tf.device("CPU:0"):
+        return tf.io.parse_tensor(handle.SerializeToString(), tf.resource)
