@@ -16,7 +16,12 @@ Copies: TypeAlias = list[Gradient]
 
 def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
     """Creates a single variable on the CPU, also in a strategy's scope or while tracing; a dataset can read it."""
-    with tf.init_scope(), tf.device("CPU:0"):
+    return variable_on("CPU:0", value, dtype)
+
+
+def variable_on(device: str, value: object, dtype: tf.DType) -> tf.Variable:
+    """Creates a single variable on a device, also in a strategy's scope or while tracing."""
+    with tf.init_scope(), tf.device(device):
         return resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False)
 
 

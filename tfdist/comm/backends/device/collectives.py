@@ -5,9 +5,10 @@ import zlib
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
-from tensorflow.python.ops import resource_variable_ops
 
+from tfdist.comm.backends.device.abort_check import AbortCheck
 from tfdist.comm.backends.device.watchdog import start_watchdog
+from tfdist.comm.tensors import variable_on
 from tfdist.xla.scopes import outside_xla
 
 _FIRST_GROUP_KEY = 2**20  # TensorFlow's own strategies count from 1
@@ -28,7 +29,8 @@ class Collectives:
 
     def __init__(self, devices: Sequence[str]) -> None:
         self.devices, self.watchdog = list(devices), start_watchdog()
-        self.tokens = {device: _token(device) for device in devices}
+        self.tokens = {device: variable_on(device, 0.0, tf.float32) for device in devices}
+        self.abort_check = AbortCheck(self._local_key("abort check"))
 
     def group(self, devices: Sequence[str], size: int, number: int = 0, count: int = 1) -> "CollectiveGroup":
         """Group `number` of `count` disjoint ones, which has `size` devices, of which this process has `devices`.
@@ -38,10 +40,13 @@ class Collectives:
         return CollectiveGroup(self, devices, size, list(itertools.islice(self._keys, count))[number])
 
     def local_group(self) -> "CollectiveGroup":
-        """This process's devices. Its key follows from their full names, so a process may create it without the others."""
-        names = " ".join(token.device for token in self.tokens.values())
-        key = _FIRST_LOCAL_KEY + zlib.crc32(names.encode()) % _FIRST_LOCAL_KEY
-        return CollectiveGroup(self, self.devices, len(self.devices), key)
+        """This process's devices; it may create this group without the other processes."""
+        return CollectiveGroup(self, self.devices, len(self.devices), self._local_key("devices"))
+
+    def _local_key(self, purpose: str) -> int:
+        """The key of a group within this process, which follows from the full names of its devices."""
+        names = " ".join([purpose, *(token.device for token in self.tokens.values())])
+        return _FIRST_LOCAL_KEY + zlib.crc32(names.encode()) % _FIRST_LOCAL_KEY
 
 
 class CollectiveGroup:
@@ -76,9 +81,15 @@ class CollectiveGroup:
                     **options,
                 )
 
+        def launch_all() -> list[tf.Tensor]:
+            results = [launch(device, tensor) for device, tensor in zip(self.devices, tensors, strict=True)]
+            if "GPU" not in self.devices[0]:  # the ring over CPUs reports an abort itself
+                return results
+            return self._collectives.abort_check.guard(results)
+
         with outside_xla():
-            instance_key, pairs = _instance_key(f"{operation.__name__} {name}", tensors[0]), zip(self.devices, tensors, strict=True)
-            return self._collectives.watchdog.watch(name, tensors, lambda: list(itertools.starmap(launch, pairs)))
+            instance_key = _instance_key(f"{operation.__name__} {name}", tensors[0])
+            return self._collectives.watchdog.watch(name, tensors, launch_all)
 
 
 def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
@@ -89,8 +100,3 @@ def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
     length = tf.size(tensor, tf.int64)
     with tf.device("CPU:0"):
         return tf.cast((start + _PRIME * length) % _NUM_KEYS, tf.int32)
-
-
-def _token(device: str) -> tf.Variable:
-    with tf.init_scope(), tf.device(device):
-        return resource_variable_ops.ResourceVariable(0.0, trainable=False)

@@ -74,11 +74,13 @@ class Watchdog:
 
     def _follow(self, progress: tuple[int, int]) -> None:
         """Returns once the pending collective, if there is one, has finished or was aborted."""
-        start_s, number = time.monotonic(), progress[1]
+        number = progress[1]
+        waited_s = 0.0
         time.sleep(_POLL_S)  # before it holds any frame, whose tensors would outlive their step
         calls = self._calls()
         while number and calls & self._calls() and self._progress() == progress:
-            if 0 < self.timeout_s < time.monotonic() - start_s:
+            waited_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
+            if 0 < self.timeout_s < waited_s:
                 self._abort(list(self._numbers)[number - 1], calls)
             time.sleep(_POLL_S)
 
