@@ -12,7 +12,7 @@ from tensorflow.python.eager import def_function
 
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist.cluster.world import World
-from tfdist.comm.tensors import Gradient, host_variable, mean
+from tfdist.comm.tensors import Gradient, mean, variable_on
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
@@ -201,7 +201,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             with tf.init_scope(), tf.device("CPU:0"):
                 start = variable.values[0].read_value()
                 if self._world.has_peers:
-                    variable.tfdist_total = host_variable(start, variable.dtype)
+                    variable.tfdist_total = variable_on(self.group.device or "CPU:0", start, variable.dtype)
                 variable.distribute_total(start)
         for component in self.runner.components:
             component.on_variable_created(variable)

@@ -50,6 +50,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             return tf.identity(self.tfdist_total)
         if has_peers and self._aggregation == tf.VariableAggregation.MEAN:
             return tf.identity(self._get_replica(0))
+        if self._aggregation == tf.VariableAggregation.SUM:
+            with tf.device(self.values[0].device):  # TensorFlow would copy each replica's value to the host
+                return tf.add_n([copy.read_value() for copy in self.values])
         return super()._get_cross_replica()
 
     def assign(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
