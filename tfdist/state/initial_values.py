@@ -81,6 +81,24 @@ class InitialValues:
         self.broadcast(chosen)
         finalize_layers(model)
 
+    def compare_local_copies(self, variables: list[tf.Variable]) -> None:
+        """Copies weights and optimizer state from this rank's first GPU to its others, where they differ. It is not a collective.
+
+        Each GPU applies the same gradients, but atomic additions and autotuned kernels may round differently on each.
+        """
+        drifted = []
+        for variable in replicated(variables):
+            first, *others = copies(variable)
+            is_updated = variable.trainable or getattr(variable, "tfdist_slot_of", None) is not None
+            if not is_updated or not others or "GPU" not in first.device:
+                continue
+            if len({fingerprint(copy, 0, is_thorough=True) for copy in copies(variable)}) > 1:
+                drifted.append(variable)
+                for copy in others:
+                    copy.assign(view_of(first))
+        if drifted and self._group.rank == 0:
+            notice(_log, "All GPUs continue with the first GPU's values of %d variables, which had drifted apart.", len(drifted))
+
     def broadcast(self, variables: list[tf.Variable]) -> None:
         """Broadcasts rank 0's values; all ranks must pass the same variables."""
         variables = replicated(variables)

@@ -13,6 +13,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist._compat.variables import training_variables_of
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.packing import join, split
@@ -269,7 +270,8 @@ class StepRunner:
         self.recovery.commit(operation, variables)
 
     def compare_weights(self, model: keras.Model) -> None:
-        """Restores equal weights, if a callback or a step has changed them on one rank."""
+        """Restores equal weights, if a callback or a step has changed them on one rank, or GPUs have rounded differently."""
+        self.initial_values.compare_local_copies(training_variables_of(model))
         if self.group.active_world.size > 1 and not self.recovery.has_just_joined:
             self.initial_values.compare(model, is_thorough=True)
 

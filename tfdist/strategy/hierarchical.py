@@ -211,6 +211,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
                 with self.scope():
                     optimizer.build(model.trainable_variables)
         of_optimizers = [variable for optimizer in optimizers for variable in optimizer_variables(optimizer)]
+        self.extended.runner.initial_values.compare_local_copies(training_variables_of(model) + of_optimizers)
         self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
         self.extended.runner.weights.reshard(training_variables_of(model) + of_optimizers)
         finalize_layers(model)
