@@ -1,4 +1,4 @@
-"""Device assignment: the devices of each rank, and TensorFlow's connection between those of several processes."""
+"""Device assignment: the devices of each rank, and the path of gradients between them."""
 
 import logging
 import os
@@ -8,25 +8,22 @@ from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.core.protobuf import tensorflow_server_pb2
-from tensorflow.python.eager import context
 
 from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus, short_name
 from tfdist.cluster.driver import expects_gpus
-from tfdist.cluster.launch import collective_ports, COLLECTIVES, local_slot
+from tfdist.cluster.launch import COLLECTIVES, local_slot
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.coordinator import Coordinator
 from tfdist.errors import UnsupportedError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
 from tfdist.strategy.checks import check_same_device_type
 from tfdist.strategy.gradient_path import choose_path, GradientPath
+from tfdist.strategy.tensorflow_cluster import connect_cluster, is_cluster_connected
 
 _log = logging.getLogger(__name__)
-_LEADER = "/job:worker/replica:0/task:0"
 _OBSTACLES = (
     "",
     "`devices` mixes CPUs and GPUs",
@@ -70,15 +67,17 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
             "check`; or set CUDA_VISIBLE_DEVICES=-1 to use the CPU on purpose.",
             control.rank,
         )
-    is_connected = context.context()._collective_ops_server_def is not None
+    is_connected = is_cluster_connected()
     can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_connected or not has_started())))
     obstacle = max(coordinator.gather("check the devices for NCCL", _obstacle(names, is_shared=is_shared) if on_gpus else 0))
     path = choose_path(backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle])
     coordinator.compare("HierarchicalStrategy", {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}})
     if path.connects and not is_connected:
-        connect_devices(control, backend.hosts or (hosts if len(set(hosts)) > 1 else ["127.0.0.1"] * len(hosts)))
+        connect_cluster(control, backend.hosts or hosts)
+    coordinator.monitor.aborts_on_lost_rank = path.connects
     own = find_devices(names) if names or devices is not None else default_devices()
     replicas = own[:1] if pipelined else own
+    # This is also the barrier after which every rank's server is up.
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
     if len(set(topology.devices)) > 1:
         raise UnsupportedError("Every rank must have the same number of devices.", devices_by_rank=topology.devices)
@@ -135,35 +134,3 @@ def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
     if tf.config.get_visible_devices("GPU") != visible:
         _claimed[key] = names
     return names
-
-
-def connect_devices(control: ControlPlane, hosts: Sequence[str]) -> None:
-    """Lets TensorFlow connect the processes, as `MultiWorkerMirroredStrategy` does; once, and before it has started."""
-    here = context.context()
-    # The ranks have reached each other directly, but gRPC would follow `http_proxy`.
-    direct = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy"))
-    os.environ["no_grpc_proxy"] = ",".join(filter(None, [direct, *dict.fromkeys(host.strip("[]") for host in hosts)]))
-    ports = control.all_gather_array(np.array([collective_ports(os.environ, len(hosts)) or free_ports(len(hosts))]))
-    # The first rank of a host chooses for all ranks there, so that no two choose the same port.
-    chosen = [ports[hosts.index(host)][hosts[:rank].count(host)] for rank, host in enumerate(hosts)]
-    cluster = tf.train.ClusterSpec({"worker": [f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True)]})
-    here.configure_collective_ops(
-        collective_leader=_LEADER,
-        # The leader never sees an operation's `communication_hint`, and only NCCL has a reduce-scatter. CPUs ignore it.
-        use_nccl_communication=True,
-        device_filters=(f"/job:worker/task:{control.rank}",),
-        scoped_allocator_enabled_ops=(),  # it would merge consecutive buckets
-    )
-    # The service ends all processes when one dies within a collective.
-    job = context.coordination_config_pb2.CoordinatedJob(name="worker", num_tasks=control.size)
-    here.configure_coordination_service(service_type="standalone", service_leader=_LEADER, coordinated_jobs=[job])
-    here.enable_collective_ops(
-        tensorflow_server_pb2.ServerDef(
-            cluster=cluster.as_cluster_def(),
-            default_session_config=here.config,
-            job_name="worker",
-            task_index=control.rank,
-            protocol="grpc",
-        )
-    )
-    here.ensure_initialized()

@@ -108,7 +108,7 @@ def test_ranks_with_different_paths_are_refused():
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "tensorflow"))
 def test_the_chief_goes_on_after_the_others_have_ended():
     if device_strategy().is_chief:
-        time.sleep(15)  # longer than TensorFlow waits for a heartbeat
+        time.sleep(7)  # longer than the monitor waits after losing a rank
         alone = tfdist.HierarchicalStrategy(communicator="local")
         assert float(tf.function(lambda: alone.extended.group.all_reduce([[tf.ones([])] * 2])[0], autograph=False)()) == 2
 
@@ -175,7 +175,7 @@ def test_a_given_port_and_a_proxy():
         (port,) = free_ports(1)
         os.environ[COLLECTIVE_PORT] = str(port)
         with mock.patch(
-            "tfdist.strategy.devices.collective_ports", lambda environ, count: [*collective_ports(environ, 1), *free_ports(1)]
+            "tfdist.strategy.addresses.collective_ports", lambda environ, count: [*collective_ports(environ, 1), *free_ports(1)]
         ):
             group = device_strategy().extended.group  # the port after a free one may be taken
         assert float(group.all_reduce([[tf.ones([])]])[0]) == 2

@@ -16,7 +16,7 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_messages import Message
-from tfdist.comm.health.activity import Activity, find_activity, running_function, stalled_ranks, Status
+from tfdist.comm.health.activity import Activity, current_frames, find_activity, running_function, stalled_ranks, Status
 from tfdist.comm.health.consistency import describe_error
 from tfdist.errors import CompilationError, RankMismatchError
 
@@ -26,6 +26,7 @@ _DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
 _WARN_AFTER_S = 60.0
 _ANSWER_S = 3.0
 _INTERRUPT_S, _ABORT_S = 1.9, 2.7  # until then a rank may be only slower than the failed one, and about to raise alike
+_LOST_S = 5.0  # in which a call that does not need the lost rank, or that notices the loss, can return
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
 _MAX_NAMED = 8
@@ -59,12 +60,14 @@ class Monitor:
                      in a barrier      has the failed rank `release` it, and raises; the job stays usable
                      within a step     interrupts its transports, and raises; so do all later barriers
                      in a library      aborts the job, since a collective of Horovod or NCCL cannot be interrupted
+    a rank dies    one that then stays in a call into TensorFlow aborts the job, since NCCL would wait forever
     ```
 
     Attributes:
         mailbox: None until the first barrier, and in elastic jobs.
         num_barriers: How many this rank has entered.
         graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like computing.
+        aborts_on_lost_rank: Whether TensorFlow's collectives are in use, which do not notice that a rank has died.
         unwinding: The ranks that have failed but are still in `fit`, as to finish a checkpoint.
     """
 
@@ -74,6 +77,10 @@ class Monitor:
         self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
         self.mailbox: Mailbox | None = None
         self.interrupt, self.graphs_can_block, self.unwinding = control.tensor_interrupt or Interrupt(), True, set[int]()
+        self.aborts_on_lost_rank = False
+        self._lost_ranks: list[int] = []
+        self._blocked_frame: FrameType | None = None
+        self._blocked_s = 0.0
         self.waiting: Wait | None = None
         self.num_barriers = self._steps = self._finished_steps = 0  # steps since the last barrier, and in this `fit`
         self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
@@ -188,6 +195,7 @@ class Monitor:
     def _run(self) -> None:
         while self._poll():
             self._check_failures()
+            self._check_lost_ranks()
             self._check_stall()
 
     def _poll(self) -> bool:
@@ -216,6 +224,8 @@ class Monitor:
             case {"failed": failure}:
                 self._failures = {**self._failures, rank: _Failure(*failure)}  # the training thread may be iterating
                 self.unwinding.add(rank)
+            case {"lost": _}:
+                self._lost_ranks.append(rank)
             case {"unwound": _}:
                 self.unwinding.discard(rank)
             case {"release": number, "fit": self._fit}:
@@ -245,6 +255,18 @@ class Monitor:
             # What does not compile fails on all ranks, so these get twice the time that the first one took.
             elif self._stuck_s > max(_ABORT_S, failure.compile_s if activity == Activity.GRAPH else 0):
                 self._abort(f"Rank {rank} failed ({failure.reason}) while the others wait in a step; aborting the job.")
+
+    def _check_lost_ranks(self) -> None:
+        if not (self.aborts_on_lost_rank and self._lost_ranks):
+            return
+        frame = current_frames().get(self._training_thread)
+        if frame is None or frame is not self._blocked_frame or self._status().activity == Activity.PYTHON:
+            self._blocked_frame = frame
+            self._blocked_s = 0.0
+            return
+        self._blocked_s += _POLL_S
+        if self._blocked_s > _LOST_S:
+            self._abort(f"Rank {self._lost_ranks[0]} has died or is unreachable while the others wait in a step; aborting the job.")
 
     def _check_stall(self) -> None:
         wait, idle_s, rank = self.waiting, self._idle_s, self._control.rank

@@ -26,3 +26,4 @@ class TcpMailbox:
                         yield rank, message
                 except OSError:
                     del self._connections[rank]
+                    yield rank, {"lost": True}

@@ -1,0 +1,172 @@
+"""Finds the addresses at which this rank reaches TensorFlow's server on the others, by trying them.
+
+A host's name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such an address forever. So each rank
+first answers on the server's port with a random token, which tells it apart from whatever else listens at an address.
+"""
+
+import contextlib
+import fcntl
+import ipaddress
+import json
+import os
+import secrets
+import socket
+import struct
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+import numpy as np
+
+from tfdist.cluster.launch import COLLECTIVE_PORT, collective_ports
+from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.errors import CommunicationError
+
+_MPI_INTERFACES = "OMPI_MCA_btl_tcp_if_include"  # how mpirun passes on `tfdist run --interface`
+_LOOPBACK = "127.0.0.1"
+_SIOCGIFADDR = 0x8915
+_CONNECT_S = 5.0
+_POLL_S = 0.05
+_MAX_THREADS = 32
+_MAX_REPORTED = 4
+
+
+class _Endpoint(NamedTuple):
+    rank: int
+    hosts: list[str]  # names and addresses, the preferred first
+    port: int
+    token: str
+
+
+def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str]:
+    """A numeric host:port for each rank, as seen from this one. All ranks must call it, with the name of each rank's host.
+
+    Raises:
+        CommunicationError: On all ranks, if any cannot use its port or cannot reach another.
+    """
+    own_host = hosts[control.rank]
+    own = _Endpoint(control.rank, candidate_hosts(own_host, os.environ), _choose_port(control, hosts), secrets.token_hex(8))
+    failure = ""
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(_answering(own))
+        except OSError as error:
+            failure = f"rank {own.rank} cannot listen on {own_host}:{own.port} ({error.strerror})"
+        _raise_on_all_ranks(control, failure)
+
+        by_host: dict[str, list[_Endpoint]] = {}
+        for host, text in zip(hosts, control.all_gather_strings(json.dumps(own)), strict=True):
+            endpoint = _Endpoint(*json.loads(text))
+            if host == own_host:
+                endpoint.hosts.insert(0, _LOOPBACK)
+            by_host.setdefault(host, []).append(endpoint)
+
+        addresses: dict[int, str] = {}
+        with ThreadPoolExecutor(_MAX_THREADS, "tfdist-probe") as threads:
+            try:
+                for reached in threads.map(_probe_host, by_host.values()):
+                    addresses.update(reached)
+            except OSError as error:
+                failure = f"rank {own.rank} cannot reach {error}"
+        _raise_on_all_ranks(control, failure)
+    return [addresses[rank] for rank in range(control.size)]
+
+
+def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
+    """This host's addresses on the interfaces or subnets that the user has chosen; by default its name, then all its addresses."""
+    addresses = _interface_addresses()
+    chosen = []
+    for wanted in environ.get(_MPI_INTERFACES, "").split(","):
+        chosen += [address for interface, address in addresses.items() if interface == wanted or _is_in_subnet(address, wanted)]
+    return chosen or [name.strip("[]"), *(address for address in addresses.values() if address != _LOOPBACK)]
+
+
+def _is_in_subnet(address: str, subnet: str) -> bool:
+    try:
+        return ipaddress.ip_address(address) in ipaddress.ip_network(subnet, strict=False)
+    except ValueError:
+        return False
+
+
+def _interface_addresses() -> dict[str, str]:
+    """The IPv4 address of each interface that has one; empty outside Linux."""
+    addresses = {}
+    with socket.socket(type=socket.SOCK_DGRAM) as handle:
+        for _, name in socket.if_nameindex():
+            with contextlib.suppress(OSError):
+                reply = fcntl.ioctl(handle, _SIOCGIFADDR, struct.pack("40s", name.encode()))
+                addresses[name] = socket.inet_ntoa(reply[20:24])  # sin_addr within struct ifreq
+    return addresses
+
+
+def _choose_port(control: ControlPlane, hosts: Sequence[str]) -> int:
+    """The first rank of a host chooses for all ranks there, so that no two choose the same port."""
+    count = max(map(hosts.count, set(hosts)))
+    ports = control.all_gather_array(np.array([collective_ports(os.environ, count) or free_ports(count)]))
+    host = hosts[control.rank]
+    return int(ports[hosts.index(host)][hosts[: control.rank].count(host)])
+
+
+@contextlib.contextmanager
+def _answering(endpoint: _Endpoint) -> Iterator[None]:
+    """Sends the token to whoever connects; on all interfaces, where TensorFlow's server will listen."""
+    has_ipv6 = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
+    stopped = threading.Event()
+
+    def answer(server: socket.socket) -> None:
+        while not stopped.is_set():
+            with contextlib.suppress(OSError), server.accept()[0] as connection:
+                connection.sendall(endpoint.token.encode())
+
+    with socket.create_server(("", endpoint.port), family=family, dualstack_ipv6=has_ipv6, backlog=socket.SOMAXCONN) as server:
+        server.settimeout(_POLL_S)
+        thread = threading.Thread(target=answer, args=(server,), daemon=True, name="tfdist-answer")
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join()
+
+
+def _probe_host(endpoints: Sequence[_Endpoint]) -> dict[int, str]:
+    """The addresses of one host's ranks. What has worked for one rank is tried first for the next."""
+    addresses = {}
+    preferred: list[str] = []
+    for endpoint in endpoints:
+        address = _probe(endpoint, [*preferred, *endpoint.hosts])
+        preferred = [address]
+        addresses[endpoint.rank] = f"[{address}]:{endpoint.port}" if ":" in address else f"{address}:{endpoint.port}"
+    return addresses
+
+
+def _probe(endpoint: _Endpoint, hosts: Sequence[str]) -> str:
+    """The IP address of the first of these hosts at which the rank answers."""
+    attempts = []
+    for host in dict.fromkeys(hosts):
+        try:
+            with socket.create_connection((host, endpoint.port), _CONNECT_S) as connection, connection.makefile("rb") as reply:
+                address: str = connection.getpeername()[0]
+                if reply.read(len(endpoint.token)) != endpoint.token.encode():
+                    reason = "another process answers"
+                elif ":" in address and ipaddress.ip_address(address).is_link_local:
+                    reason = "a link-local address"  # useless without its interface
+                else:
+                    return address
+        except (OSError, UnicodeError) as error:
+            reason = str(error)
+        attempts.append(f"{host}:{endpoint.port} ({reason})")
+    raise ConnectionError(f"rank {endpoint.rank} at {' or '.join(attempts)}")
+
+
+def _raise_on_all_ranks(control: ControlPlane, failure: str) -> None:
+    failures = list(filter(None, control.all_gather_strings(failure)))
+    if failures:
+        raise CommunicationError(
+            "TensorFlow's collectives need a connection between every two ranks. Choose a common network with `tfdist run "
+            f"--interface` or `-H`, or set {COLLECTIVE_PORT} to the first of some free ports that firewalls allow.",
+            failures=failures[:_MAX_REPORTED],
+        )
