@@ -123,6 +123,12 @@ def mentions_replicas(call: Call | None) -> bool:
     return bool(_names_in(functions) & _REPLICA_API)
 
 
+def mentions_replica_id(call: Call | None) -> bool:
+    """Whether the code of a model or of its layers mentions the id of its replica."""
+    classes = {cls for layer in (call.model._flatten_layers() if call else ()) for cls in user_classes(layer)}
+    return "replica_id_in_sync_group" in _names_in(function for cls in classes for function in vars(cls).values())
+
+
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
     """The names in the bytecode of functions, and of the global functions that they use."""
     names: set[str] = set()

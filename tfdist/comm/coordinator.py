@@ -93,6 +93,12 @@ class Coordinator:
         self.barrier(purpose)
         return self._communicate(np.array([value], np.int64), purpose).tolist()
 
+    def first_text(self, purpose: str, text: str) -> str:
+        """A barrier that returns the text of the first rank that has one; only that text is sent."""
+        lengths = self.gather(purpose, len(text))
+        is_first = not any(lengths[: self._control.rank])
+        return max(self._gather_texts(text if is_first else ""))
+
     def request(self, text: str) -> None:
         """Has all ranks call `serve` once. The others need not expect it: they do so in their next barrier, or when they exit."""
         if self._is_closed:

@@ -85,6 +85,16 @@ class Sequencer:
         graph_state()["barrier"] = total
         return total
 
+    def first_text(self, text: str, purpose: str) -> str:
+        """Runs `Coordinator.first_text` at once; a graph calls it within `between_collectives`."""
+        return self._coordinator.first_text(purpose, text)
+
+    def between_collectives(self, operation: Callable[[], _Result]) -> _Result:
+        """Orders an operation that may use the control plane. It takes no name, so some ranks' graphs may leave it out."""
+        if self._backend.is_alone or tf.executing_eagerly():
+            return operation()
+        return self._in_order(operation)
+
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         if self.clock is None or tf.executing_eagerly() or "is_untimed" in graph_state():
             return send()

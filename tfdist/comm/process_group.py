@@ -223,6 +223,14 @@ class ProcessGroup:
         """Runs a subgroup's collective after all earlier ones, under a name that is equal on all ranks."""
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
+    def between_collectives(self, operation: Callable[[], tf.Tensor]) -> tf.Tensor:
+        """Runs an operation that may use the control plane after all earlier collectives, and before all later ones."""
+        return self._executor.between_collectives(operation)
+
+    def first_text(self, text: str, purpose: str) -> str:
+        """The text of the first rank whose text is not empty."""
+        return self._global_executor.first_text(text, purpose)
+
     def all_gather_samples(self, copies: Sequence[Samples]) -> Samples:
         """The samples of all replicas in the order of the batch, given those of this rank's."""
         return gather_samples(copies, self.all_gather)

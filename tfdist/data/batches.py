@@ -82,10 +82,31 @@ def count_samples(batch: object) -> tf.Tensor:
     return None
 
 
+def static_count(batch: object) -> int | None:
+    """What the static shapes show of `count_samples`."""
+    return next((component.shape[0] for component in tf.nest.flatten(batch) if is_batched(component)), None)
+
+
 def is_nonempty(batch: object) -> bool:
     """Whether the static shapes show that `count_samples` is above 0."""
-    batched = (each for each in tf.nest.flatten(batch) if _has_batch_axis(each) or isinstance(each, tf.SparseTensor))
-    return bool(next((each.shape[0] for each in batched), 0))
+    return bool(static_count(batch))
+
+
+def is_batched(component: object) -> bool:
+    """Whether a component of a batch is a dense, ragged or sparse tensor with a batch dimension."""
+    return _has_batch_axis(component) or isinstance(component, tf.SparseTensor)
+
+
+def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
+    """At most so many rows of a dense, ragged or sparse tensor; a number that the host has is not copied to a GPU."""
+    if not isinstance(component, tf.Tensor):
+        return slice_batch(component, 0, tf.minimum(tf.cast(rows, tf.int64), count_samples(component)))
+    with tf.device("CPU:0"):
+        end = tf.reshape(tf.cast(rows, tf.int32), [1])
+    first = tf.strided_slice(component, [0], end, [1])
+    if component.shape.rank:
+        first.set_shape([None, *component.shape[1:]])
+    return first
 
 
 def divides_evenly(batch: object, num_replicas: int) -> tf.Tensor:

@@ -94,8 +94,8 @@ class Analysis:
             stack.pop()
         return self._known(tensor) or Value(tensor, Dependence())
 
-    def exact(self, value: Value) -> Value:
-        """The value of one process: all-reduced if it is a reduction, rescaled if it has a batch axis."""
+    def exact(self, value: Value, *, of_batch: bool = True) -> Value:
+        """The value of one process: all-reduced if it is a reduction, rescaled if it has a batch axis; see `Conversions.totals`."""
         dependence = value.dependence
         if dependence.form is Form.SIZE:
             value = Value(value.tensor, dependence := sizes.as_number(dependence))
@@ -115,7 +115,7 @@ class Analysis:
             return self.exact(self.resolve(value.tensor))
         if id(value.tensor) not in self._totals:
             group = [Value(each, label_of(each) or dependence) for each in self._groups.get(id(value.tensor), [])] or [value]
-            totals = zip(group, self.conversions.totals(group), strict=True)
+            totals = zip(group, self.conversions.totals(group, of_batch=of_batch), strict=True)
             self._totals.update((id(each.tensor), (each.tensor, total)) for each, total in totals)
         return self._totals[id(value.tensor)][1]
 
@@ -189,7 +189,7 @@ class Analysis:
         value = Value(tensor, self.sources.of_leaf(tensor, operation))
         is_metric_state = operation is not None and operation.type == "ReadVariableOp" and value.dependence.degree
         # A replica without samples still holds its part of a metric's state, which a weighted average would lose.
-        return self.exact(value) if is_metric_state and self.conversions is not None else value
+        return self.exact(value, of_batch=False) if is_metric_state and self.conversions is not None else value
 
     def output(self, operation: Operation, inputs: list[Value], index: int) -> tf.Tensor:
         """One output of an operation, which is run again if its inputs have changed."""

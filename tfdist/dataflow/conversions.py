@@ -53,6 +53,9 @@ class Replica(Protocol):
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
         """Whose code has read `num_replicas_in_sync` for a purpose that could not be seen, if any."""
 
+    def mask_dummy(self, tensor: tf.Tensor, neutral: float = 0) -> tf.Tensor:
+        """The tensor, or the neutral element of a reduction if the replica has no samples and computes on a dummy."""
+
     def can_scale(self) -> bool:
         """Whether the current graph may use `share`."""
 
@@ -135,12 +138,17 @@ class Conversions:
         weight = base if abs(degree - given) == 1 else base ** abs(degree - given)
         return weight if factor == 1 else weight / factor
 
-    def totals(self, values: Sequence[Value]) -> list[Value]:
-        """What one process has in place of some sums, means or counts, by one all-reduce; tapes differentiate through it."""
+    def totals(self, values: Sequence[Value], *, of_batch: bool = True) -> list[Value]:
+        """What one process has in place of some sums, means or counts, by one all-reduce; tapes differentiate through it.
+
+        Unless they are `of_batch`, they come from earlier steps, and count even if the replica has no samples now.
+        """
         if not self.replica.can_communicate():
             raise CannotConvertError
         weights = [self._weight(self.settle(value.dependence), 1) for value in values]
         parts = [_part(value.tensor, weight) for value, weight in zip(values, weights, strict=True)]
+        if of_batch:
+            parts = [self.replica.mask_dummy(part) for part in parts]
         totals = zip(values, weights, self.replica.all_reduce(parts), strict=True)
         return [Value(self._with_gradient(value.tensor, weight, total), Dependence()) for value, weight, total in totals]
 
@@ -171,6 +179,10 @@ class Conversions:
         if not self.replica.can_communicate():
             raise CannotConvertError
         local = tf.cast(value.tensor, tf.int32) if value.tensor.dtype.is_bool else value.tensor
+        lowest, highest = (-math.inf, math.inf) if local.dtype.is_floating else (local.dtype.min, local.dtype.max)
+        if value.tensor.dtype.is_bool:
+            lowest, highest = 0, 1
+        local = self.replica.mask_dummy(local, lowest if value.dependence.form is Form.MAXIMUM else highest)
         candidates = self.replica.all_gather(local[None])
         best = (tf.reduce_max if value.dependence.form is Form.MAXIMUM else tf.reduce_min)(candidates, 0)
         best.set_shape(local.shape)

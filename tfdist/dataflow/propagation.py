@@ -155,6 +155,8 @@ class Propagation:
         self._analysis.has_guessed |= bool(batched) and operation.type not in axes.RULES
         is_certain = flow.is_certain and all(each.is_certain for each in batched)
         is_regular = all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
+        if _reduces_ragged_rows(operation):
+            flow = Flow(Effect.KEPT)
         if flow.effect is Effect.SUMMED and operation.type in axes.SCATTERS and self._analysis.sources.has_read_sizes():
             flow = Flow(Effect.UNKNOWN)  # the number of bins may be the local batch size
         if flow.effect is Effect.COMPARED:
@@ -235,6 +237,13 @@ def _keeps_maximum(operation: Operation, inputs: list[Value]) -> bool:
     others = [each.dependence for each in inputs if each.dependence.form is not Form.MAXIMUM]
     is_monotonic = operation.type in ("AddV2", "Cast", "Identity", "Maximum") and operation.outputs[0].dtype.is_integer
     return is_monotonic and len(others) == len(inputs) - 1 and all(each.is_invariant for each in others)
+
+
+def _reduces_ragged_rows(operation: Operation) -> bool:
+    """Whether it reduces each row of a ragged tensor. A static number of rows would pass for bins that all replicas share."""
+    if not isinstance(operation, tf.Operation) or not operation.type.startswith("UnsortedSegment"):
+        return False
+    return "RaggedSplitsToSegmentIds" in operation.inputs[1].op.name
 
 
 def _has_doubt(inputs: list[Value]) -> bool:

@@ -11,11 +11,11 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import check_numbers, Gradient, scale
 from tfdist.dataflow.corrector import using
-from tfdist.dataflow.dependence import Dependence
+from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.conditions import agree_on_branches
-from tfdist.step.replicas import corrector
+from tfdist.step.replicas import corrector, in_replica, step_context
 
 
 class ReplicaContext(mirrored_run._MirroredReplicaContext):
@@ -45,10 +45,11 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
         if (current := corrector()) is None:
-            return super().all_gather(value, axis, options)
+            return super().all_gather(tf.nest.map_structure(lambda part: _without_dummy(part, axis), value), axis, options)
         share = current.replica.share if current.replica.averages else 1.0
         # TensorFlow sums the replicas' gradients of the result, which an averaging step has not weighted yet.
         given = tf.nest.map_structure(lambda each: current.exact(tf.convert_to_tensor(each)).tensor, value)
+        given = tf.nest.map_structure(lambda part: _without_dummy(part, axis), given)
         with using(None):
             given = tf.nest.map_structure(lambda each: _scale_gradient(each, tf.math.reciprocal_no_nan(share)), given)
             whole = tf.nest.map_structure(lambda each: _scale_gradient(each, share), super().all_gather(given, axis, options))
@@ -96,6 +97,21 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
             return tf.identity(result), lambda gradient: self.all_reduce(operation, gradient)
 
         return reduced(value)
+
+
+def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
+    """What a replica adds to an all-gather along an axis: nothing of a dummy sample."""
+    shard = step_context().shard if in_replica() else None
+    if shard is None or not shard.may_have_dummy or not isinstance(tensor, tf.Tensor):
+        return tensor
+    current = corrector()
+    if current is not None and not current.replica.has_static_sizes and current.peek(tensor).form is not Form.SAMPLES:
+        return tensor
+    if axis == 0:
+        return shard.drop_dummy(tensor)
+    order = list(range(tensor.shape.rank))
+    order[0], order[axis] = order[axis], order[0]
+    return tf.transpose(shard.drop_dummy(tf.transpose(tensor, order)), order)
 
 
 def _scale_gradient(tensor: tf.Tensor, factor: tf.Tensor | float) -> tf.Tensor:

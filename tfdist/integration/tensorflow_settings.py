@@ -14,6 +14,7 @@ from tensorflow.python.ops import gen_nn_ops
 from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.user_code import has_user_code
 from tfdist.cluster.topology import has_cores_to_spare
 from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
@@ -71,7 +72,7 @@ def _share_seed(seed: int) -> None:
 
 @patch("On an empty shard, oneDNN's convolutions return a wrong shape, and its max pooling gradient aborts the process.")
 def patch_onednn_ops(patch: Patch) -> None:
-    """Keeps empty batches from these ops."""
+    """Keeps empty batches from these ops where no dummy sample does: in custom training loops, and after a layer has filtered."""
     for name in ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d") if IsMklEnabled() else ():
         patch.set(gen_nn_ops, name, functools.partial(_with_padding, getattr(gen_nn_ops, name)))
 
@@ -79,6 +80,9 @@ def patch_onednn_ops(patch: Patch) -> None:
 def _may_be_empty(tensor: tf.Tensor) -> bool:
     """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has hidden the batch size."""
     context, current = step_context(), corrector()
+    is_filled = context.shard is not None and context.shard.is_filled
+    if is_filled and context.step is not None and not has_user_code(context.step.model):
+        return False
     if tensor.shape[0] is not None or current is None or context.step is None or not context.step.are_nonempty[context.replica]:
         return not tensor.shape[0]
     return not current.has_all_samples(tf.convert_to_tensor(tensor))

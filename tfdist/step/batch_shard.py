@@ -5,9 +5,10 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist.comm.tensors import Gradient, scale
+from tfdist.data.batches import first_rows, is_batched
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label, label_of
-from tfdist.xla.scopes import is_compiled
+from tfdist.xla.scopes import is_compiled, outside_xla
 
 _SMALL = 2**14
 """Up to this many elements, a product is faster than a condition."""
@@ -25,10 +26,13 @@ class BatchShard(int):
     Attributes:
         share: n/N.
         has_samples: Whether n is above 0: True if that is known statically, else a tensor.
+        is_filled: Whether the replica is certain to compute on a sample, if only on a dummy; see `tfdist.step.empty_shards`.
     """
 
     share: tf.Tensor
     has_samples: bool | tf.Tensor
+    is_filled = False
+    _max_rows: tf.Tensor | None = None
 
     @classmethod
     def create(cls, replicas: int, samples: tf.Tensor, total: tf.Tensor, is_nonempty: bool) -> BatchShard:
@@ -43,6 +47,32 @@ class BatchShard(int):
         shard.share, shard.has_samples = share, share > 0
         return shard
 
+    def expect_dummy(self, is_empty: tf.Tensor, *, is_certain: bool) -> None:
+        """Declares that the replica computes on a dummy sample if it has none."""
+        self.is_filled = is_certain
+        with outside_xla(), tf.device("CPU:0"):
+            self._max_rows = tf.where(is_empty, 0, tf.int32.max)
+        label(self._max_rows, Dependence())
+
+    @property
+    def may_have_dummy(self) -> bool:
+        return self._max_rows is not None
+
+    def drop_dummy(self, samples: tf.Tensor) -> tf.Tensor:
+        """A dense, ragged or sparse tensor with a batch axis, without the rows of a dummy sample."""
+        if self._max_rows is None or not is_batched(samples):
+            return samples
+        with outside_xla():
+            return first_rows(samples, self._max_rows)
+
+    def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
+        """A term of a reduction over replicas, or its neutral element if the term comes from a dummy sample."""
+        if not self.may_have_dummy:
+            return value
+        if isinstance(value, tf.IndexedSlices):
+            return tf.IndexedSlices(self.mask_dummy(value.values, neutral), value.indices, value.dense_shape)
+        return tf.where(self.has_samples, value, tf.constant(neutral, value.dtype))
+
     def __tf_tensor__(self, dtype: tf.DType | None = None, name: str | None = None) -> tf.Tensor:
         dtype = tf.as_dtype(dtype or tf.float32)  # a division does not pass the dtype that it needs
         if not dtype.is_floating:
@@ -53,8 +83,12 @@ class BatchShard(int):
 
 
 def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = True) -> Gradient:
-    """Zeroes the gradient of a replica without samples, which is NaN where a layer took the mean of an empty shard."""
-    if shard.has_samples is True or isinstance(gradient, tf.IndexedSlices) or not gradient.dtype.is_floating:
+    """Zeroes the gradient of a replica without samples: it comes from a dummy sample, or is NaN after a mean over none."""
+    if shard.has_samples is True:
+        return gradient
+    if isinstance(gradient, tf.IndexedSlices) or gradient.dtype.is_complex:
+        return shard.mask_dummy(gradient)
+    if not gradient.dtype.is_floating:
         return gradient
     if tf.executing_eagerly():
         return gradient if shard.has_samples else tf.zeros_like(gradient)

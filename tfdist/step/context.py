@@ -8,6 +8,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
 from tfdist._compat.calls import current_call
+from tfdist._compat.variables import depends_on_samples
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient, scale
 from tfdist.dataflow.dependence import Dependence
@@ -47,6 +48,34 @@ class StepContext:
         """How many samples this replica has; -1 if that is not known."""
         counts = None if self.step is None else self.step.counts
         return counts[self.replica] if counts else tf.constant(-1, tf.int64)
+
+    @property
+    def shard(self) -> BatchShard | None:
+        """This replica's shard; None if all are known to be equal, or nothing is known of them."""
+        if self.step is None or self.step.shards is None:
+            return None
+        return self.step.shards[self.replica]
+
+    def drop_dummy(self, samples: tf.Tensor) -> tf.Tensor:
+        """This replica's samples without the rows of a dummy sample."""
+        return samples if self.shard is None else self.shard.drop_dummy(samples)
+
+    def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
+        """This replica's term of a reduction, or the neutral element if it has computed on a dummy sample."""
+        return value if self.shard is None else self.shard.mask_dummy(value, neutral)
+
+    def mask_dummies(self, copies: Copies) -> Copies:
+        """The local replicas' terms of a sum, with zeros for those of dummy samples."""
+        if self.step is None or self.step.shards is None:
+            return copies
+        return _on_own_devices(lambda copy, shard: shard.mask_dummy(copy), copies, self.step.shards)
+
+    def may_count_dummies(self, copies: Copies) -> bool:
+        """Whether the local replicas' values may come from a dummy sample, unlike a constant or a step counter."""
+        step = self.step
+        if step is None or not any(shard.may_have_dummy for shard in step.shards or ()):
+            return False
+        return step.has_static_sizes or not step.is_analyzed or depends_on_samples(copies)
 
     def can_communicate(self) -> bool:
         """Whether a replica may run a collective in the graph that is being traced."""
@@ -95,6 +124,8 @@ class StepContext:
             return copies
         if step.averages and is_gradient:
             return _on_own_devices(scale, copies, self.shares())
+        if copies[0].dtype.is_integer and self.may_count_dummies(copies):
+            return self.mask_dummies(copies)
         if step.shards is not None:
             return _on_own_devices(functools.partial(zero_if_empty, may_branch=may_branch), copies, step.shards)
         return copies

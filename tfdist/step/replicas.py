@@ -144,6 +144,7 @@ def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
         return joined, distribute_utils.regroup(tuple(starts[shard] for shard in group.world.parts))
 
     share = step_context().batch_share()
+    own = [step_context().drop_dummy(part) for part in own]
     sent = [tf.cast(part, tf.uint8) if part.dtype == tf.bool else part for part in own]
     joined, start = tf.distribute.get_replica_context().merge_call(join, args=tuple(sent))
     whole = [tf.cast(part, mine.dtype) for part, mine in zip(joined, own, strict=True)]

@@ -21,6 +21,7 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batches import is_nonempty
+from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
@@ -34,6 +35,7 @@ from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
 from tfdist.step.data_parallel import DataParallelGroup
+from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
@@ -73,6 +75,7 @@ class StepRunner:
         data_parallel: The ranks among which `sync` acts.
         context: The step that runs, and each replica's share of its batch.
         inputs: The dataset that is read.
+        dummies: Supplies a sample to replicas that have none.
         state: The state store.
         noise_scale_meter: Measures reduced gradients while it is set.
     """
@@ -81,6 +84,7 @@ class StepRunner:
         self.group, self.options = group, options or StepOptions()
         self.context, self.inputs, self.state = StepContext(group), InputTracker(group), StateStore(group)
         self.initial_values, self.replica_count_reads = InitialValues(group), ReplicaCountReads()
+        self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
         self.recovery, self.sync, self.weights, self.updater = Recovery(), SyncPolicy(), Weights(), Updater()
@@ -111,6 +115,9 @@ class StepRunner:
 
         def phases(function: Callable[..., object], shards: Batch) -> tuple[object, dict[str, tf.Tensor]]:
             count_shards(step, (shards, kwargs), group, self.sync)  # the step's barrier
+            if needs_dummies:
+                shards = fill_empty_shards(step, shards, group, self.dummies)
+                function = without_dummy_outputs(function, step, self.context)
             outputs = replicas(function, shards, kwargs)  # compute; the optimizer calls `exchange` and `update`
             publish_variables(step, self.context, self.all_reduce)
             return outputs, mean_outputs(outputs, self.context, self.all_reduce) if is_custom and not step.is_prediction else {}
@@ -129,6 +136,7 @@ class StepRunner:
                 self.sync.before_synchronous_step()
             shards = shard_batch(batch, group, self.sync, self.inputs, checks_input=self.options.checks_input)
             step.are_nonempty = [is_nonempty(each) for each in of_replicas((shards, kwargs), group)]
+            needs_dummies = may_need_dummies(step, shards, group)
             is_sharded = self.weights.begin_step()
             traced = functools.partial(self.weights.partition, step, run_phases) if is_sharded else run_phases
             compiles = jit and not tf.executing_eagerly()

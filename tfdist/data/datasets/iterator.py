@@ -16,6 +16,7 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.end_of_data import read_in_order
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
+from tfdist.data.dummy_samples import can_copy
 
 _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)  # TensorFlow keeps these in host memory even for a GPU
 
@@ -98,9 +99,16 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         """Whether any rank has data left, and a batch for each local replica: an empty one where this rank has none."""
         group, replicas = self._strategy.extended.group, self._strategy.extended.worker_devices
         found = group.timed_read(lambda: [self._iterator.get_next_as_optional() for _ in replicas])
-        any_rank_has_data = group.barrier(lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)) > 0
+        ranks_with_data = group.barrier(lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64))
         empty = functools.partial(tf.nest.map_structure, empty_like, self._iterator.element_spec)
-        return any_rank_has_data, [tf.cond(each.has_value(), each.get_value, empty) for each in found]
+        batches = [tf.cond(each.has_value(), each.get_value, empty) for each in found]
+        runner = self._strategy.extended.runner
+        if group.active_world.has_peers and current_call() is not None and not runner.options.is_pipeline and can_copy(batches[0]):
+            with tf.device("CPU:0"):
+                have_some_ended = (ranks_with_data > 0) & (ranks_with_data < group.size)
+            if not tf.executing_eagerly() or have_some_ended:
+                runner.dummies.offer(batches[0], "CPU:0", to_ranks=have_some_ended)
+        return ranks_with_data > 0, batches
 
     def _distribute(self, element: Any) -> object:
         if self._elements == "fingerprinted shards":

@@ -244,4 +244,5 @@ def _update_once(update: Update, given: _Arguments) -> None:
         with as_one_process():
             given.call(update, gathered, indices)
 
-    tf.distribute.get_replica_context().merge_call(merged, args=tuple(given.tensors(indices)))
+    own = [step_context().drop_dummy(given.values[index]) if index in given.samples else given.values[index] for index in indices]
+    tf.distribute.get_replica_context().merge_call(merged, args=tuple(own))

@@ -155,6 +155,7 @@ class Curvature:
                 sums += map(list, zip(*found, strict=True))
             # Samples are counted at the last layer: others may have locations folded into their first axis.
             counts = [tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in uses[blocks[-1]]]
+            *sums, counts = map(runner.context.mask_dummies, [*sums, counts])
         owners = [owner for owner in _owners(blocks, _updater(distribution)) for _ in range(3) if owner is not None]
         if owners and not runner.group.is_isolated:
             return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]

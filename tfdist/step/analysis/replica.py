@@ -54,6 +54,9 @@ class StepReplica:
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
         return self._reads.unexplained(self._step.model)
 
+    def mask_dummy(self, tensor: tf.Tensor, neutral: float = 0) -> tf.Tensor:
+        return self._context.mask_dummy(tensor, neutral)
+
     def can_scale(self) -> bool:
         return self._step.reaches(("CondBranchFuncGraph", "WhileBodyFuncGraph"))
 

@@ -1,0 +1,15 @@
+"""A replica without samples computes on a copy of another's, which must count for nothing."""
+
+from tests.harness import Layout, on_ranks
+from tests.step import dummy_programs
+from tests.step.plain_keras import assert_matches_plain_keras
+
+
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2), Layout(2, 2, "horovod"))
+def test_fit_evaluate_predict_and_a_custom_step():
+    assert_matches_plain_keras(dummy_programs.run, "methods", "custom_step")
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_per_rank_data_composite_inputs_and_eager_steps():
+    assert_matches_plain_keras(dummy_programs.run, "per_rank", "composite", "eager")

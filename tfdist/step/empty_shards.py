@@ -1,0 +1,72 @@
+"""Runs a replica whose shard is empty on a dummy sample, which counts for nothing.
+
+The replica's sample count and share stay 0. What it computes is discarded wherever it would leave the replica:
+
+```
+sums: gradients, statistics, counts    zeroed by `StepContext.weighted` and `BatchShard.mask_dummy`
+gathers and predictions                cut to no rows by `BatchShard.drop_dummy`
+metrics and moving statistics          not written, or averaged with weight 0
+```
+"""
+
+from collections.abc import Callable, Mapping
+
+import tensorflow as tf
+from tensorflow.python.distribute import distribute_utils
+
+from tfdist._compat.calls import current_call, mentions_replica_id
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.batches import static_count
+from tfdist.data.dummy_samples import can_copy, DummySamples, is_numeric
+from tfdist.step.analysis.tracing import Batch
+from tfdist.step.batch_division import of_replicas
+from tfdist.step.context import StepContext
+from tfdist.step.step import Step
+from tfdist.xla.scopes import outside_xla
+
+
+def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
+    """Whether this rank may have to give or take a dummy sample, as far as static shapes tell."""
+    if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
+        return False
+    shards = of_replicas(batch, group)
+    counts = [static_count(shard) or 0 for shard in shards]
+    world = group.active_world
+    may_grow = world.is_elastic and world.has_peers
+    if all(counts) and sum(counts) >= world.num_replicas and not may_grow:
+        return False
+    # A step that finds its samples in the global batch by the replica's id would look for the dummy beyond the end.
+    return can_copy(shards[0]) and not mentions_replica_id(current_call())
+
+
+def fill_empty_shards(step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples) -> Batch:
+    """Replaces each empty shard by a dummy sample, after the samples have been counted."""
+    if step.shards is None or step.counts is None:
+        return batch
+    shards = of_replicas(batch, group)
+    devices = tf.distribute.get_strategy().extended.worker_devices
+    with outside_xla(), tf.device("CPU:0"):
+        are_empty = [tf.equal(count, 0) for count in step.counts]
+        is_short = group.active_world.has_peers and tf.less(step.samples, group.local_shards()[1])
+        offered = dummies.offer(shards[0], devices[0], to_ranks=is_short, to_devices=tf.reduce_any(are_empty))
+    for replica, shard in enumerate(step.shards):
+        if shard.has_samples is not True:
+            shard.expect_dummy(are_empty[replica], is_certain=is_numeric(shards[replica]))
+            shards[replica] = dummies.fill(shards[replica], devices[replica], are_empty[replica], offered)
+    return distribute_utils.regroup(tuple(shards))
+
+
+def without_dummy_outputs(fn: Callable[..., object], step: Step, context: StepContext) -> Callable[..., object]:
+    """Wraps a replica's function to return no prediction, and no loss to be summed, for a dummy sample."""
+
+    def run(*args: object, **kwargs: object) -> object:
+        outputs = fn(*args, **kwargs)
+        if step.is_prediction:
+            return tf.nest.map_structure(context.drop_dummy, outputs)
+        if step.averages or not isinstance(outputs, Mapping):
+            return outputs
+        losses = {name: context.mask_dummy(value) for name, value in outputs.items() if id(value) in map(id, step.losses)}
+        step.losses += losses.values()
+        return {**outputs, **losses} if losses else outputs
+
+    return run
