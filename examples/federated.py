@@ -8,6 +8,7 @@ may miss some digits. Prints the final test accuracy, and the number of rounds t
 """
 
 import argparse
+import functools
 import pathlib
 import statistics
 
@@ -28,14 +29,19 @@ def main() -> None:
     options = read_options()
     (x, y), test = load_images()
     parts = np.split(np.argsort(y, kind="stable"), 2 * CLIENTS)  # each of one digit, or two
+
+    def create_clients(indices: list[np.ndarray], seed: int) -> list[tf.data.Dataset]:
+        return [tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20) for own in indices]
+
     found: dict[str, list[list[float]]] = {}
     for name, proximal in (("FedAvg", 0.0), ("FedProx", options.proximal)):
         for seed in range(options.seeds):
             keras.utils.set_random_seed(seed)
             halves = np.random.default_rng(seed).permutation(2 * CLIENTS).reshape(CLIENTS, 2)
             indices = [np.concatenate([parts[part] for part in of_client]) for of_client in halves]
-            clients = [tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20) for own in indices]
-            momentum = keras.optimizers.SGD(0.3, momentum=0.9)
+            # As functions, so that the strategy can assign GPUs before TensorFlow starts.
+            clients = functools.partial(create_clients, indices, seed)
+            momentum = functools.partial(keras.optimizers.SGD, 0.3, momentum=0.9)
             sync = tfdist.sync.FederatedAveraging(
                 local_epochs=2, fraction=0.25, proximal=proximal, outer_optimizer=momentum, clients=clients, seed=seed
             )

@@ -1,6 +1,6 @@
 """Finds the addresses at which this rank reaches TensorFlow's server on the others, by trying them.
 
-A host's name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such an address forever. So each rank
+A host name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such an address forever. So each rank
 first answers on the server's port with a random token, which tells it apart from whatever else listens at an address.
 """
 

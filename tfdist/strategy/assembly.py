@@ -37,9 +37,9 @@ from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
-from tfdist.strategy.gradient_path import GradientPath, Library
+from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
 from tfdist.strategy.preflight import versions
-from tfdist.sync.base import Sync
+from tfdist.sync.base import create_deferred, eager_arguments, Sync
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.registry import policy_for
 from tfdist.sync.policies.stage_state import StageState
@@ -122,10 +122,11 @@ def assemble(options: Options) -> Assembly:
         control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
     if control.rank == 0 and name_stack(versions()) == "newer":
         _log.warning("tfdist was tested with older versions of TensorFlow and Keras. Received: %s.", versions())
-    coordinator, settings = Coordinator(control, is_elastic=backend.is_elastic), _settings(options, backend)
+    coordinator = Coordinator(control, is_elastic=backend.is_elastic)
     checked = communicator._replace(control=control)
     devices = agree_on_devices(checked, coordinator, options.devices, pipelined=bool(options.pipelined))
-    coordinator.compare("HierarchicalStrategy", {"strategy": settings})
+    devices = _name_eager_arguments(devices, options.sync)
+    coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})  # this may initialize TensorFlow
 
     topology, sync = devices.topology, options.sync
     groups = [] if backend.is_elastic else shard_groups(topology, options.shard_weights or options.shard_optimizer)
@@ -184,7 +185,20 @@ def assemble(options: Options) -> Assembly:
     if isinstance(runner.recovery, ElasticRecovery):
         publish_backend(backend.name, runner.recovery.members, coordinator)
         runner.recovery.share_start()
+    if sync is not None:
+        create_deferred(sync)  # now that all ranks shuffle and split data alike
+    settings = _settings(options, backend)
     return Assembly(runner, coordinator, devices, settings, _report_path(devices, backend, options, control.rank))
+
+
+def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
+    """If TensorFlow has started too early, adds the arguments that did so to the reason."""
+    names = eager_arguments(sync) if sync is not None else []
+    if not names or devices.path.reason != STARTED_EARLY:
+        return devices
+    arguments = ", ".join(f"{name}=lambda: ..." for name in names)
+    reason = f"{STARTED_EARLY}. Its arguments count too, so pass them as functions: {type(sync).__name__}({arguments})"
+    return devices._replace(path=devices.path._replace(reason=reason))
 
 
 def _report_path(devices: Devices, backend: Backend, options: Options, rank: int) -> str:

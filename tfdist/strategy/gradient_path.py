@@ -8,6 +8,8 @@ from tfdist.arguments import check_known
 from tfdist.cluster.launch import COLLECTIVES
 from tfdist.comm.backends.backend import Backend
 
+STARTED_EARLY = "TensorFlow was already initialized; create the strategy before any tensor, dataset or model"
+
 
 class Library(enum.Enum):
     """What carries gradients between ranks."""
@@ -56,7 +58,7 @@ def choose_path(
     elif backend.is_elastic:
         reason = "the job is elastic, so NCCL requires Horovod: install it on all hosts, and pass communicator='horovod'"
     elif not can_connect:
-        reason = "TensorFlow was already initialized; create the strategy before any tensor, dataset or model"
+        reason = STARTED_EARLY
     else:
         return GradientPath(Library.TENSORFLOW, is_local, connects=True)
     return GradientPath(Library.HOST, is_local, reason=reason)

@@ -1,7 +1,41 @@
 """The base class of the settings that a strategy takes as `sync`."""
 
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
+
+_Value = TypeVar("_Value")
+
+
+class Deferred(Generic[_Value]):
+    """An attribute that may be set to a function, which is called for the value when that is first read.
+
+    Creating an optimizer or a dataset initializes TensorFlow, after which a strategy can neither assign GPUs nor connect them.
+    `check` validates a value, and returns what to store.
+    """
+
+    def __init__(self, check: Callable[[_Value], _Value]) -> None:
+        self._check = check
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __set__(self, instance: object, value: _Value | Callable[[], _Value]) -> None:
+        vars(instance)[self._name] = value if callable(value) else self._check(value)
+
+    def __get__(self, instance: object, owner: type | None = None) -> _Value:
+        if instance is None:
+            return self  # type: ignore[return-value]
+        attributes = vars(instance)
+        if callable(attributes[self._name]):
+            value = attributes[self._name]()
+            if value is None or callable(value):
+                raise InvalidArgumentError(f"The function passed as `{self._name}` must return its value.", **{self._name: value})
+            attributes[self._name] = self._check(value)
+        stored: _Value = attributes[self._name]
+        return stored
 
 
 class Sync:
@@ -9,11 +43,11 @@ class Sync:
 
     def get_config(self) -> dict[str, object]:
         """The settings, which must be the same on all ranks."""
-        found = dict(vars(self))
-        outer = found.get("outer_optimizer")
+        config = dict(vars(self))
+        outer = getattr(self, "outer_optimizer", None)
         if outer is not None:  # Keras numbers optimizers in the order of creation
-            found["outer_optimizer"] = {**outer.get_config(), "name": type(outer).__name__}
-        return found
+            config["outer_optimizer"] = {**outer.get_config(), "name": type(outer).__name__}
+        return config
 
     @property
     def features(self) -> Features:
@@ -27,9 +61,26 @@ class Sync:
         return hash(frozenset(vars(self)))  # the names alone, since an optimizer is equal to another one with the same settings
 
 
-def check_outer_optimizer(optimizer: object) -> None:
-    """Refuses anything but None or an unused Keras optimizer."""
+def _deferrable(sync: Sync) -> list[str]:
+    return [name for name in vars(sync) if isinstance(getattr(type(sync), name, None), Deferred)]
+
+
+def eager_arguments(sync: Sync) -> list[str]:
+    """The names of the arguments that hold objects of TensorFlow, and could have been functions."""
+    values = vars(sync)
+    return [name for name in _deferrable(sync) if values[name] is not None and not callable(values[name])]
+
+
+def create_deferred(sync: Sync) -> None:
+    """Calls the arguments that are still functions."""
+    for name in _deferrable(sync):
+        getattr(sync, name)
+
+
+def check_outer_optimizer(optimizer: _Value) -> _Value:
+    """Returns None or an unused Keras optimizer, and refuses anything else."""
     if optimizer is not None and not hasattr(optimizer, "apply_gradients"):
-        raise InvalidArgumentError("`outer_optimizer` must be a Keras optimizer.", outer_optimizer=optimizer)
+        raise InvalidArgumentError("`outer_optimizer` must be a Keras optimizer, or return one.", outer_optimizer=optimizer)
     if getattr(optimizer, "_trainable_variables", None) or getattr(optimizer, "_index_dict", None):  # Keras 3, Keras 2
         raise InvalidArgumentError("`outer_optimizer` is built for other variables: pass a new one.", outer_optimizer=optimizer)
+    return optimizer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from tfdist.sync.local_sgd import LocalSGD, Scope
@@ -22,7 +23,8 @@ class DiLoCo(LocalSGD):
     Args:
         every_steps: H. Defaults to 500.
         start_step: The first local step. Defaults to 0.
-        outer_optimizer: A Keras optimizer, not yet used. Defaults to the SGD above.
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
+            the strategy rules out NCCL. Defaults to the SGD above.
         scope: What trains locally: "ranks" or "hosts". Defaults to "ranks".
         fragments: The number of fragments in which weights are sent, in turn. Defaults to 1.
 
@@ -37,12 +39,16 @@ class DiLoCo(LocalSGD):
         self,
         every_steps: int = 500,
         start_step: int = 0,
-        outer_optimizer: keras.optimizers.Optimizer | None = None,
+        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
         scope: Scope = "ranks",
         fragments: int = 1,
     ) -> None:
         if outer_optimizer is None:
-            from tfdist._compat.keras_version import keras  # not earlier: a script may not have chosen Keras's settings
-
-            outer_optimizer = keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)
+            outer_optimizer = _nesterov_sgd
         super().__init__(every_steps, start_step, outer_optimizer, scope, fragments)
+
+
+def _nesterov_sgd() -> keras.optimizers.Optimizer:
+    from tfdist._compat.keras_version import keras  # not earlier: a script may not have chosen Keras's settings
+
+    return keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from tfdist.arguments import check_number
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
-from tfdist.sync.base import check_outer_optimizer, Sync
+from tfdist.sync.base import check_outer_optimizer, Deferred, Sync
 
 if TYPE_CHECKING:
     import tensorflow as tf
 
     from tfdist._compat.keras_version import keras
+
+
+def _check_clients(clients: Sequence[tf.data.Dataset] | None) -> Sequence[tf.data.Dataset] | None:
+    if clients is None:
+        return None
+    datasets = clients if isinstance(clients, list | tuple) else [clients]
+    if not datasets or not all(hasattr(dataset, "element_spec") for dataset in datasets):
+        kinds = sorted({type(dataset).__name__ for dataset in datasets})
+        raise InvalidArgumentError("`clients` must be a list of batched datasets, one for each client.", clients=kinds)
+    return list(clients)
 
 
 class FederatedAveraging(Sync):
@@ -38,16 +48,19 @@ class FederatedAveraging(Sync):
         local_epochs: E, 1 or more. Defaults to 1.
         fraction: C, in (0, 1]; at least one client takes part. Defaults to 1.
         proximal: mu, 0 or more: holds clients near the common weights. Defaults to 0.
-        outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the plain mean.
-        clients: A batched `tf.data.Dataset` for each simulated client, the same list on all ranks. Defaults to `None`.
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
+            the strategy rules out NCCL. Defaults to `None`: the plain mean.
+        clients: A function that returns a batched `tf.data.Dataset` for each simulated client, the same list on all ranks. The
+            list itself works too, but also rules out NCCL. Defaults to `None`.
         seed: The seed of the client sampling. Defaults to 0.
 
     Raises:
         ValueError: If a number is outside its range, the optimizer has been used, or there is no client.
 
     Example:
-        >>> data = [tf.data.Dataset.from_tensor_slices((x, y)).shard(4, k).batch(8) for k in range(4)]
-        >>> sync = tfdist.sync.FederatedAveraging(fraction=0.5, clients=data)
+        >>> def clients():
+        ...     return [tf.data.Dataset.from_tensor_slices((x, y)).shard(4, k).batch(8) for k in range(4)]
+        >>> sync = tfdist.sync.FederatedAveraging(fraction=0.5, clients=clients)
         >>> strategy = tfdist.HierarchicalStrategy(sync=sync)        # then model.fit(epochs=100)
 
     References:
@@ -55,36 +68,37 @@ class FederatedAveraging(Sync):
         et al. 2020, arXiv 2003.00295.
     """
 
+    outer_optimizer: Deferred[keras.optimizers.Optimizer | None] = Deferred(check_outer_optimizer)
+    clients = Deferred(_check_clients)
+
     def __init__(
         self,
         local_epochs: int = 1,
         fraction: float = 1.0,
         proximal: float = 0.0,
-        outer_optimizer: keras.optimizers.Optimizer | None = None,
-        clients: Sequence[tf.data.Dataset] | None = None,
+        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
+        clients: Sequence[tf.data.Dataset] | Callable[[], Sequence[tf.data.Dataset]] | None = None,
         seed: int = 0,
     ) -> None:
         check_number("local_epochs", local_epochs, lambda n: n >= 1 and n == int(n), "a number of epochs, 1 or more")
         check_number("fraction", fraction, lambda c: 0 < c <= 1, "a number in (0, 1]")
         check_number("proximal", proximal, lambda mu: mu >= 0, "a number, 0 or more")
-        check_outer_optimizer(outer_optimizer)
-        given = clients if isinstance(clients, list | tuple) else [clients]
-        if clients is not None and not (given and all(hasattr(each, "element_spec") for each in given)):
-            kinds = sorted({type(each).__name__ for each in given})
-            raise InvalidArgumentError("`clients` must be a list of batched datasets, one for each client.", clients=kinds)
         self.local_epochs, self.fraction, self.proximal = local_epochs, fraction, proximal
         self.outer_optimizer = outer_optimizer
-        self.clients = None if clients is None else list(clients)
+        self.clients = clients
         self.seed = seed
 
     def get_config(self) -> dict[str, object]:
-        return {**super().get_config(), "clients": None if self.clients is None else len(self.clients)}
+        clients = vars(self)["clients"]
+        if callable(clients):  # it must not be called before the ranks share their seeds
+            return {**super().get_config(), "clients": "not created yet"}
+        return {**super().get_config(), "clients": None if clients is None else len(clients)}
 
     @property
     def features(self) -> Features:
         return {
             **super().features,
             Feature.FEDERATED: True,
-            Feature.RANK_CLIENTS: self.clients is None,
+            Feature.RANK_CLIENTS: vars(self)["clients"] is None,
             Feature.CUSTOM_SYNC: None,
         }

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import get_args, Literal, TYPE_CHECKING
 
 from tfdist.arguments import check_known, check_number
 from tfdist.compatibility import Feature, Features
-from tfdist.sync.base import check_outer_optimizer, Sync
+from tfdist.sync.base import check_outer_optimizer, Deferred, Sync
 
 if TYPE_CHECKING:
     from tfdist._compat.keras_version import keras
@@ -38,7 +39,8 @@ class LocalSGD(Sync):
     Args:
         every_steps: H, 1 or more.
         start_step: The first local step. Defaults to 0.
-        outer_optimizer: Any Keras optimizer, not yet used. Defaults to `None`: the plain mean.
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
+            the strategy rules out NCCL. Defaults to `None`: the plain mean.
         scope: What trains locally: "ranks", or "hosts", whose ranks all-reduce in every step. Defaults to "ranks".
         fragments: P, from 1 to H. Defaults to 1: all weights at once.
 
@@ -54,18 +56,19 @@ class LocalSGD(Sync):
         changed meanwhile. Unlike in these papers, an epoch's end ends a round too.
     """
 
+    outer_optimizer: Deferred[keras.optimizers.Optimizer | None] = Deferred(check_outer_optimizer)
+
     def __init__(
         self,
         every_steps: int,
         start_step: int = 0,
-        outer_optimizer: keras.optimizers.Optimizer | None = None,
+        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
         scope: Scope = "ranks",
         fragments: int = 1,
     ) -> None:
         check_number("every_steps", every_steps, lambda n: n >= 1 and n == int(n), "a number of steps, 1 or more")
         check_number("start_step", start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")
         check_number("fragments", fragments, lambda n: 1 <= n <= every_steps and n == int(n), "a number from 1 to `every_steps`")
-        check_outer_optimizer(outer_optimizer)
         check_known("scope", scope, get_args(Scope))
         self.every_steps, self.start_step, self.outer_optimizer = every_steps, start_step, outer_optimizer
         self.scope, self.fragments = scope, fragments

@@ -33,7 +33,7 @@ class ClientInput(BatchSource):
 
     def __init__(self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]) -> None:
         self._sync, self._round, self._is_simulated = sync, round_number, sync.clients is not None
-        self._clients = sync.clients if sync.clients is not None else [given]
+        self._clients = list(sync.clients) if sync.clients is not None else [given]
         self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
         self.rank: int | None = 0
         self.size, self._counted_rounds = 1, round_number()

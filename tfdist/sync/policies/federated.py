@@ -15,6 +15,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
 from tfdist.comm.tensors import host_variable
+from tfdist.compatibility import Feature
 from tfdist.data.datasets.per_rank import check_per_rank_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.fit.loop import running_fit
@@ -45,7 +46,8 @@ class FederatedRounds(WeightAveraging):
         self._rounds, self._finished_samples = host_variable(0, tf.int64), 0
         self._is_in_round = False
         self._taken: list[int] | None = None  # this rank's clients, while it can take over those of a lost rank
-        self._has_own_data = sync.clients is None and (self._group.size > 1 or runner.recovery.is_elastic)
+        ranks_are_clients = bool(sync.features[Feature.RANK_CLIENTS])  # reading `clients` would create them too early
+        self._has_own_data = ranks_are_clients and (self._group.size > 1 or runner.recovery.is_elastic)
         self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
         self._client_state: Snapshot = []  # while resuming or retraining
         self._totals: list[tf.Tensor] = []
