@@ -27,8 +27,9 @@ def scientific(value: float) -> str:
 
 def readme() -> Figures:
     models = stored("fit")["found"][ONE].values()
-    for peer in ("horovod", "jax", "ddp"):
-        yield f"fit.{peer}", span(median(per_round(sides[peer]["epochs_s"], sides["tfdist-mpi"]["epochs_s"])) for sides in models)
+    # Horovod's side is not compiled, so it is compared with tfdist without XLA.
+    for peer, ours in (("horovod", "tfdist-mpi-graph"), ("jax", "tfdist-mpi"), ("ddp", "tfdist-mpi")):
+        yield f"fit.{peer}", span(median(per_round(sides[peer]["epochs_s"], sides[ours]["epochs_s"])) for sides in models)
 
 
 def all_reduce() -> Figures:

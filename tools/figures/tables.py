@@ -16,6 +16,7 @@ FIT_ROWS = {
     "Throughput vs. PyTorch DDP, 10 Gbit/s": (FAST, "ddp", "tfdist-mpi"),
     "Throughput vs. PyTorch DDP, 1 Gbit/s": (SLOW, "ddp", "tfdist-mpi"),
     "Throughput vs. Horovod, one host": (ONE, "horovod", "tfdist-mpi"),
+    "Throughput vs. Horovod, one host, both without XLA": (ONE, "horovod", "tfdist-mpi-graph"),
     "Throughput vs. Horovod, 10 Gbit/s": (FAST, "horovod", "tfdist-mpi"),
     "Throughput vs. Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
     "Throughput vs. Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
