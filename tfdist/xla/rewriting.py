@@ -149,9 +149,9 @@ class _Function:
         self._operations: list[Placed] = []
         self.names: dict[tf.Operation, str] = {}
         self.tensors: dict[str, str] = {}
-        for index, tensor in enumerate(inputs):
-            self._definition.signature.input_arg.add(name=f"input_{index}", type=tensor.dtype.as_datatype_enum)
-            self.tensors[tensor.name] = f"input_{index}"
+        for index, tensor in enumerate(inputs):  # no underscore, which the name of every node has
+            self._definition.signature.input_arg.add(name=f"input{index}", type=tensor.dtype.as_datatype_enum)
+            self.tensors[tensor.name] = f"input{index}"
         for placed in operations:
             self._declare(placed)
 
