@@ -8,6 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 from tensorflow.python.distribute import cross_device_ops, device_util, distribute_utils, mirrored_strategy, values_util
+from tensorflow.python.distribute.values import PerReplica
 from tensorflow.python.eager import def_function
 
 from tfdist._compat.calls import current_call, is_trained_on
@@ -162,6 +163,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     def _reduce_to(self, reduce_op: tf.distribute.ReduceOp, value: tf.Tensor, destinations: object, options: object) -> object:
         if not self._world.has_peers:
+            if reduce_op == tf.distribute.ReduceOp.SUM and isinstance(value, PerReplica):
+                copies = list(value.values)
+                if all(map(tf.is_tensor, copies)) and self.runner.context.may_count_dummies(copies):
+                    value = PerReplica(self.runner.context.mask_dummies(copies))
             return super()._reduce_to(reduce_op, value, destinations, options)
         if isinstance(value, int | float):
             return cross_device_ops.reduce_non_distributed_value(reduce_op, value, destinations, self._num_replicas_in_sync)
