@@ -6,7 +6,8 @@ import tensorflow as tf
 
 from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
 from tfdist.comm.executor import Executor
-from tfdist.comm.tensors import Copies, merge_duplicates
+from tfdist.comm.slices import SliceMerger
+from tfdist.comm.tensors import Copies
 
 
 def begin_sparse(copies: Copies, executor: Executor, has_peers: bool, merges: bool) -> Callable[[], tf.IndexedSlices]:
@@ -18,14 +19,12 @@ def begin_sparse(copies: Copies, executor: Executor, has_peers: bool, merges: bo
 
 
 def _on_host(copies: Copies, executor: Executor, has_peers: bool, merges: bool) -> tf.IndexedSlices:
-    merge = merge_duplicates if merges else lambda slices: slices
+    merger = SliceMerger(copies, by_index=merges)
     with tf.device(copies[0].device):
-        local = copies[0]
-        if len(copies) > 1:
-            values = executor.local.concatenate([copy.values for copy in copies])
-            local = tf.IndexedSlices(values, tf.concat([copy.indices for copy in copies], 0), local.dense_shape)
-        local = merge(local)
-    if not has_peers:
-        return local
-    values, indices = executor.all_gather(local.values), executor.all_gather(local.indices)
-    return merge(tf.IndexedSlices(values, indices, local.dense_shape))
+        keys, add_rows = merger.merge(merger.keys())
+        rows = add_rows(executor.local.concatenate([copy.values for copy in copies]) if len(copies) > 1 else copies[0].values)
+    if has_peers:
+        rows = executor.all_gather(rows)
+        keys, add_rows = merger.merge(executor.all_gather(keys))
+        rows = add_rows(rows)
+    return tf.IndexedSlices(rows, merger.indices(keys), copies[0].dense_shape)

@@ -26,10 +26,6 @@ class Replica(Protocol):
         """Its fraction of the batch."""
 
     @property
-    def is_first(self) -> tf.Tensor:
-        """Whether it is replica 0."""
-
-    @property
     def replicas(self) -> int:
         """The number of replicas."""
 
@@ -40,6 +36,14 @@ class Replica(Protocol):
     @property
     def has_static_sizes(self) -> bool:
         """Whether Python sees the local batch size in shapes, as it does eagerly."""
+
+    @property
+    def static_count(self) -> int | None:
+        """The local batch size in those shapes, if they have one."""
+
+    @property
+    def index(self) -> int | tf.Tensor:
+        """Its place among all replicas."""
 
     @property
     def has_read_sizes(self) -> bool:
@@ -70,6 +74,9 @@ class Replica(Protocol):
 
     def warn(self, reason: str) -> None:
         """Warns once that the step may differ from one process."""
+
+    def warn_of_slices(self, reason: str) -> None:
+        """The same, unless the update is linear in the slices of sparse gradients."""
 
     def log(self, decision: str) -> None:
         """Logs once how a loss was understood."""
@@ -192,12 +199,20 @@ class Conversions:
         weight = tf.math.divide_no_nan(tf.cast(tf.equal(local, best), tf.float32), tf.cast(ties, tf.float32))
         return Value(self._with_gradient(local, tf.stop_gradient(weight), best), Dependence())
 
+    def on_one_replica(self, mean: tf.Tensor) -> tf.Tensor:
+        """A tensor with the same weighted average over replicas, which is zero on all but the first with the most samples."""
+        share = self.replica.share
+        (total,) = self.replica.all_reduce([multiply(mean, share)])
+        holder = tf.argmax(self.replica.all_gather(share[None]))
+        is_holder = tf.cast(tf.equal(holder, self.replica.index), share.dtype)
+        return multiply(total, tf.math.divide_no_nan(is_holder, share))
+
     def first(self, tensor: tf.Tensor) -> tf.Tensor:
         """Replica 0's tensor, on all replicas."""
         if not self.replica.can_communicate():
             raise CannotConvertError
         local = tf.cast(tensor, tf.int32) if tensor.dtype.is_bool else tensor
-        (total,) = self.replica.all_reduce([tf.where(self.replica.is_first, local, tf.zeros_like(local))])
+        (total,) = self.replica.all_reduce([tf.where(tf.equal(self.replica.index, 0), local, tf.zeros_like(local))])
         return tf.cast(total, tensor.dtype)
 
 

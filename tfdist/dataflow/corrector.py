@@ -11,9 +11,11 @@ from typing import TypeAlias, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.variables import upstream_ops
+from tfdist.comm.slices import Lookup, lookups_of, note_lookups, Sharing
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
 from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, unknown
+from tfdist.dataflow.lookups import LookupFinder
 from tfdist.dataflow.operations import label, label_of
 from tfdist.dataflow.sources import Sources
 from tfdist.errors import UnsupportedStepError
@@ -47,6 +49,7 @@ class Corrector:
         self.conversions = Conversions(replica)
         self._analysis = Analysis(self.sources, replica.warn, self.conversions)
         self._quiet = Analysis(self.sources, lambda reason: None)
+        self._partial_slices: dict[int, tf.IndexedSlices] = {}  # gradients that only the all-reduce completes, by their indices
         self._graph = tf.compat.v1.get_default_graph()
 
     def convert(self, tensor: tf.Tensor, conversion: Callable[[Value], _Result]) -> _Result:
@@ -146,6 +149,8 @@ class Corrector:
         gradients = found[: len(sources)]
         for position, of_copy in zip(copies, found[len(sources) :], strict=True):
             gradients[position] = gradients[position] if of_copy is None else of_copy
+        if of_variables:
+            gradients = [self._with_whole_slices(grad) if isinstance(grad, tf.IndexedSlices) else grad for grad in gradients]
         term = losses[0].dependence
         degree, factor = term.scale
         partial = Dependence(Form.PARTIAL, degree, factor)
@@ -184,15 +189,60 @@ class Corrector:
 
         return self.convert(target, conversion)
 
+    def _lookups(self, gradient: tf.IndexedSlices) -> list[Lookup]:
+        """The lookups behind a sparse gradient, which are noted for its all-reduce unless concatenation is right."""
+        if noted := lookups_of(gradient):
+            return noted
+        replica = self.replica
+        count = replica.static_count if replica.has_static_sizes else None
+        with using(None):
+            lookups = LookupFinder(self.sources.recorder, self._is_shared, count, replica.warn_of_slices).find(gradient.indices)
+        # With static sizes, another rank may decide otherwise, and all must send the same kind of keys.
+        if replica.has_static_sizes or any(lookup.sharing is not Sharing.PER_SAMPLE for lookup in lookups):
+            note_lookups(gradient, lookups)
+        return lookups
+
+    def _is_shared(self, indices: tf.Tensor) -> bool:
+        dependence = self._analysis.peek(indices)
+        if dependence is None:  # such as the length of a tensor that had to be rebuilt
+            with contextlib.suppress(CannotConvertError, UnsupportedStepError):
+                dependence = self._analysis.resolve(indices).dependence
+        return dependence is not None and dependence.is_invariant
+
     def _label_slices(self, gradient: tf.IndexedSlices, partial: Dependence) -> None:
         """An embedding's gradient has a slice for each lookup, which is one for each sample unless all look up the same."""
-        is_per_sample = not self._analysis.is_invariant(gradient.indices)
-        label(gradient.values, partial.but(form=Form.SAMPLES, degree=partial.degree - 1) if is_per_sample else partial)
-        label(gradient.indices, Dependence(Form.SAMPLES if is_per_sample else Form.SHARED))
+        kinds = {lookup.sharing for lookup in self._lookups(gradient)}
+        is_shared = kinds == {Sharing.SHARED}
+        label(gradient.values, partial if is_shared else partial.but(form=Form.SAMPLES, degree=partial.degree - 1))
+        label(gradient.indices, Dependence(Form.SHARED if is_shared else Form.SAMPLES))
+
+    def _with_whole_slices(self, gradient: tf.IndexedSlices) -> tf.IndexedSlices:
+        """For a table that is used both ways, gives one replica the sums of the shared slices, and the others zeros.
+
+        Then every slice is whole on one replica, like those of samples, and a custom step may clip it.
+        """
+        lookups = self._lookups(gradient)
+        kinds = {lookup.sharing for lookup in lookups}
+        if not self.replica.averages or kinds in ({Sharing.SHARED}, {Sharing.PER_SAMPLE}):
+            return gradient
+        shared = [index for index, lookup in enumerate(lookups) if lookup.sharing is Sharing.SHARED]
+        has_fixed_sizes = all(lookups[index].indices.shape.is_fully_defined() for index in shared)
+        if Sharing.UNIQUE in kinds or not has_fixed_sizes or self.replica.has_static_sizes or not self.replica.can_communicate():
+            self._partial_slices[id(gradient.indices)] = gradient
+            return gradient
+        with using(None):
+            parts = tf.split(gradient.values, tf.stack([tf.size(lookup.indices) for lookup in lookups]), num=len(lookups))
+            for index in shared:
+                parts[index].set_shape([*lookups[index].indices.shape, *gradient.shape[1:]])
+                parts[index] = self.conversions.on_one_replica(parts[index])
+            return tf.IndexedSlices(tf.concat(parts, 0), gradient.indices, gradient.dense_shape)
 
     def for_optimizer(self, gradient: Gradient, *, is_reduced: bool) -> Gradient:
         """A gradient as an optimizer needs it: for the step's all-reduce, or as in one process if it `is_reduced` already."""
         if isinstance(gradient, tf.IndexedSlices):
+            self._lookups(gradient)  # the indices may have passed a function or an identity since the tape
+            if self._partial_slices.get(id(gradient.indices), gradient).values is not gradient.values:
+                self.replica.warn("it changes slices of a sparse gradient of which each replica has a part; clip in the optimizer")
             values = self.convert(gradient.values, lambda value: self._gradient(value, is_reduced=is_reduced))
             return gradient if values is gradient.values else tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
         if not isinstance(gradient, tf.Tensor):

@@ -78,15 +78,22 @@ class OptimizerSharding(PartitionedUpdater):
         values, places, own = list[Gradient](), list[int](), list[int]()
         for (gradient, to), owner in zip(pairs, self.owners([to for _, to in pairs]), strict=True):
             pieces, of_pieces = [gradient], [owner]
-            if owner == SPLIT_BY_ROWS:  # densified: all its new values are sent anyway, whichever rows were looked up
+            is_split = owner == SPLIT_BY_ROWS and not self._needs_slices(gradient)
+            if is_split:  # densified: all its new values are sent anyway, whichever rows were looked up
                 whole = _each_copy(gradient, tf.convert_to_tensor)
                 pieces = [_each_copy(whole, lambda copy, rows=rows: copy[rows]) for rows in self._rows(to)]
                 of_pieces = list(range(len(pieces)))
-            own.append(len(values) + (self.place if owner == SPLIT_BY_ROWS else 0))
+            own.append(len(values) + (self.place if is_split else 0))
             values += pieces
             places += of_pieces
         totals = reduce(values, places)
         return [totals[index] for index in own]
+
+    def _needs_slices(self, gradient: Gradient) -> bool:
+        """Whether a gradient is sparse, and the optimizer may square its slices one by one."""
+        context = self._runner.context
+        is_linear = not KERAS_3 or context.step is None or context.step.merges_slices
+        return not is_linear and isinstance(context.copies(gradient)[0], tf.IndexedSlices)
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         """The pairs that this rank updates; a variable that is split by rows has only this rank's until `publish`."""
@@ -201,11 +208,15 @@ def _each_copy(value: Gradient | tf.distribute.DistributedValues, change: Callab
     return distribute_utils.regroup(tuple(changed))
 
 
-def _take(gradient: Gradient, rows: slice, all_rows: int) -> tf.Tensor:
+def _take(gradient: Gradient, rows: slice, all_rows: int) -> Gradient:
     """Slices a gradient to some rows, unless it has been sliced already."""
     if isinstance(gradient, tf.IndexedSlices):
         indices, count = gradient.indices - rows.start, rows.stop - rows.start
         segments = tf.where((indices >= 0) & (indices < count), indices, -1)  # -1 is dropped
+        if KERAS_3:  # whose optimizers square each slice
+            kept = tf.where(segments >= 0)[:, 0]
+            shape = tf.stack([tf.shape(hide_batch_size(tf.zeros([count, 0])))[0], *gradient.shape[1:]])
+            return tf.IndexedSlices(tf.gather(gradient.values, kept), tf.gather(indices, kept), shape)
         gradient = tf.math.unsorted_segment_sum(gradient.values, segments, count)
     elif gradient.shape[0] == all_rows:
         gradient = gradient[rows]

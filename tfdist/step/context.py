@@ -86,6 +86,11 @@ class StepContext:
         if self.step is not None and self.group.global_world.rank == 0:
             self._notices.warn(self.step.model, reason)
 
+    def warn_of_slices(self, reason: str) -> None:
+        """The same about the slices of a sparse gradient, unless the update is linear in them."""
+        if self.step is not None and self.step.is_keras_step and not self.step.merges_slices:
+            self.warn(reason)
+
     def log_loss(self, decision: str) -> None:
         """Logs once for each model how the loss of its custom step was understood."""
         if self.step is not None and self.step.averages and self.group.global_world.rank == 0:

@@ -20,7 +20,7 @@ from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
-from tfdist.data.batches import is_nonempty
+from tfdist.data.batches import is_nonempty, static_count
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
@@ -29,7 +29,7 @@ from tfdist.state.placement import placement_of
 from tfdist.state.store import StateStore
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
-from tfdist.step.analysis.tracing import Batch, corrected, run_analyzed
+from tfdist.step.analysis.tracing import Batch, corrected, label_samples, run_analyzed
 from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
@@ -118,6 +118,10 @@ class StepRunner:
             if needs_dummies:
                 shards = fill_empty_shards(step, shards, group, self.dummies)
                 function = without_dummy_outputs(function, step, self.context)
+            arguments = of_replicas((shards, kwargs), group)
+            step.static_counts = list(map(static_count, arguments))
+            if not step.is_analyzed and not tf.executing_eagerly():
+                label_samples([value for value in tf.nest.flatten(arguments) if tf.is_symbolic_tensor(value)])  # for lookups
             outputs = replicas(function, shards, kwargs)  # compute; the optimizer calls `exchange` and `update`
             publish_variables(step, self.context, self.all_reduce)
             return outputs, mean_outputs(outputs, self.context, self.all_reduce) if is_custom and not step.is_prediction else {}

@@ -20,6 +20,7 @@ class Step:
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
         are_nonempty: For each local replica, whether the shapes show that it has samples, even if the analysis hides them.
+        static_counts: The batch size in the shapes that each local replica sees, with a dummy sample; None if unknown.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
@@ -42,6 +43,7 @@ class Step:
         self.is_accumulated = self.is_analyzed = self.is_in_stage = self.has_static_sizes = self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
+        self.static_counts: list[int | None] = []
         self.before_barrier: Callable[[], None] = lambda: None
         self.restart()
 

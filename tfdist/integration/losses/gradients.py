@@ -12,6 +12,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
+from tfdist.dataflow.lookups import note_lookups_in_graph
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
 Differentiate = Callable[[object, object, object], object]
@@ -55,13 +56,25 @@ def _differentiate(
         if may_have_samples and is_averaged and all(isinstance(source, tf.Variable) for source in flat):
             # TensorFlow differentiates the sum of per-sample losses, which the step's average must not weight.
             seeds = [tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype) for loss in targets]
-        return original(target, sources, seeds)
+        gradients = original(target, sources, seeds)
+        _note_lookups(gradients)
+        return gradients
     if seeds is not None:
         with recording:
             pairs = zip(targets, tf.nest.flatten(seeds), strict=True)
             targets = [each if seed is None else each * tf.stop_gradient(tf.cast(seed, each.dtype)) for each, seed in pairs]
     found = current.differentiate(targets, flat, recording, lambda losses, by: tf.nest.flatten(original(losses, by, None)))
     return tf.nest.pack_sequence_as(sources, found)
+
+
+def _note_lookups(gradients: object) -> None:
+    """Tells the all-reduce which slices to add up, in a step that is not analyzed."""
+    step, context = current_step(), step_context()
+    if step.merges_slices or step.is_in_stage or tf.executing_eagerly():
+        return
+    for gradient in tf.nest.flatten(gradients):
+        if isinstance(gradient, tf.IndexedSlices):
+            note_lookups_in_graph(gradient, step.static_counts[context.replica], context.warn_of_slices)
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:

@@ -21,14 +21,20 @@ class StepReplica:
     ) -> None:
         self._context, self._step, self._inputs, self._reads, self._all_reduce = context, step, inputs, reads, all_reduce
         self.averages, self.warn, self.log = step.averages, context.warn, context.log_loss
+        self.warn_of_slices = context.warn_of_slices
 
     @property
     def share(self) -> tf.Tensor:
         return self._context.batch_share()
 
     @property
-    def is_first(self) -> tf.Tensor:
-        return tf.equal(self._context.group.local_shards()[0][self._context.replica], 0)
+    def index(self) -> int | tf.Tensor:
+        group = self._context.group
+        return self._context.replica if group.is_isolated else group.local_shards()[0][self._context.replica]
+
+    @property
+    def static_count(self) -> int | None:
+        return self._step.static_counts[self._context.replica]
 
     @property
     def replicas(self) -> int:

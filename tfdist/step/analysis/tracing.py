@@ -88,8 +88,7 @@ def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callab
     """What each replica runs in place of the step's function."""
 
     def run(*args: object, **kwargs: object) -> object:
-        for each in tf.nest.flatten((args, kwargs)):
-            _label_samples(each)
+        label_samples((args, kwargs))
         corrector = Corrector(replica)
         with using(corrector), corrector.sources.recorder.recording() if tf.executing_eagerly() else contextlib.nullcontext():
             try:
@@ -101,7 +100,13 @@ def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callab
     return run
 
 
-def _label_samples(value: object) -> None:
+def label_samples(batch: object) -> None:
+    """Tells the analysis that the tensors of a batch hold samples."""
+    for component in tf.nest.flatten(batch):
+        _label_component(component)
+
+
+def _label_component(value: object) -> None:
     if isinstance(value, tf.Tensor) and value.shape.rank != 0:
         label(value, Dependence(Form.SAMPLES))
     elif isinstance(value, tf.RaggedTensor):

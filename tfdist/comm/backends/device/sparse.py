@@ -6,6 +6,7 @@ import tensorflow as tf
 
 from tfdist.comm.gather import Gather
 from tfdist.comm.local_devices import LocalDevices
+from tfdist.comm.slices import SliceMerger
 from tfdist.comm.tensors import Copies, with_lengths
 
 
@@ -16,14 +17,16 @@ def begin_sparse_all_reduce(
 
     The indices decide on all shapes, which the host has to know. So it works on them itself, during the backward pass.
     """
+    merger = SliceMerger(copies, by_index=merges)
     with tf.device("CPU:0"):
-        indices, merge_own = _unique(tf.concat([copy.indices for copy in copies], 0), merges)
+        keys, merge_own = merger.merge(merger.keys())
         if gather is not None:
-            end = tf.constant([indices.dtype.min], indices.dtype)  # saves a message for the lengths
-            received = gather(tf.concat([indices, end], 0))
+            end = tf.constant([keys.dtype.min], keys.dtype)  # saves a message for the lengths
+            received = gather(tf.concat([keys, end], 0))
             ends = tf.where(received == end)[:, 0]
             lengths = ends - tf.pad(ends[:-1] + 1, [[1, 0]])
-            indices, merge_all = _unique(tf.gather(received, tf.where(received != end)[:, 0]), merges)
+            keys, merge_all = merger.merge(tf.gather(received, tf.where(received != end)[:, 0]))
+        indices = merger.indices(keys)
 
     def finish() -> tf.IndexedSlices:
         with tf.device(local.first):
@@ -33,12 +36,3 @@ def begin_sparse_all_reduce(
         return tf.IndexedSlices(rows, indices, copies[0].dense_shape)
 
     return finish
-
-
-def _unique(indices: tf.Tensor, merges: bool) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
-    """The indices that remain, and a function that sums the rows of each."""
-    if not merges:
-        return indices, lambda rows: rows
-    unique, positions = tf.unique(indices)
-    count = tf.size(unique)
-    return unique, lambda rows: tf.math.unsorted_segment_sum(rows, positions, count)
