@@ -1,0 +1,1 @@
+"""Programs that tests/gpu/test_emulator.py runs. None imports tfdist."""

@@ -1,0 +1,199 @@
+// Loading and launching kernels: by the driver (XLA), and by the runtime (code from nvcc or Clang).
+#include <cuda.h>
+#include <driver_types.h>
+
+#include "cuda/fat_binary.h"
+#include "cuda/memory.h"
+#include "ptx/execution.h"
+#include "ptx/module.h"
+#include "trace.h"
+
+namespace mockgpu {
+
+constexpr int kRegistersPerThread = 32;
+// CUB chooses its tile sizes by this, so it must be that of TensorFlow's PTX, not the device's.
+constexpr int kPtxArchitecture = 90;
+
+struct FatBinaryWrapper {
+  u32 magic;
+  u32 version;
+  const void* image;
+};
+
+// TensorFlow registers hundreds of these, so each is read only when it is first used.
+struct FatBinary {
+  const void* image;
+  const Source* source = nullptr;
+  Module* modules[kMaxDevices] = {};
+};
+
+struct Symbol {
+  FatBinary* binary;
+  const char* name;
+};
+
+struct CallConfiguration {
+  Dim grid;
+  Dim block;
+  size_t shared_size;
+  Stream* stream;
+};
+
+static std::mutex symbols_lock;
+static auto& symbols = leaked<std::unordered_map<const void*, Symbol>>();
+static thread_local CallConfiguration call_configuration;
+
+static std::pair<Module*, const char*> load_symbol(const void* host_symbol) {
+  std::lock_guard guard(symbols_lock);
+  auto [binary, name] = symbols.at(host_symbol);
+  if (!binary->source) {
+    binary->source = new Source(extract_ptx(binary->image));
+  }
+  Module*& module = binary->modules[current_device()];
+  if (!module) {
+    module = new Module(*binary->source, current_device());
+  }
+  return {module, name};
+}
+
+static int launch(const Kernel* kernel, Dim grid, Dim block, void** arguments, Stream* stream) {
+  if (grid.count() == 0 || block.count() == 0 || block.count() > kMaxThreadsPerBlock) {
+    return CUDA_ERROR_INVALID_VALUE;
+  }
+  std::string parameters(kernel->parameters_size, 0);
+  for (size_t i = 0; i < kernel->parameters.size(); i++) {
+    memcpy(&parameters[kernel->parameters[i].offset], arguments[i], kernel->parameters[i].size);
+  }
+  resolve(stream).launch(kernel->name,
+                         [=]() mutable { run_grid(*kernel, grid, block, parameters.data()); });
+  return kSuccess;
+}
+
+API(cuModuleLoadData, Module** out, const void* image) {
+  trace("module", current_device());
+  auto source = new Source(extract_ptx(image));
+  return output(out, new Module(*source, current_device()));
+}
+
+API(cuModuleGetFunction, const Kernel** out, Module* module, const char* name) {
+  *out = module->kernel(name);
+  return *out ? CUDA_SUCCESS : CUDA_ERROR_NOT_FOUND;
+}
+
+API(cuModuleGetGlobal_v2, Address* address, size_t* size, Module* module, const char* name) {
+  auto variable = module->source.variables.find(name);
+  if (variable == module->source.variables.end()) {
+    return CUDA_ERROR_NOT_FOUND;
+  }
+  if (address) {
+    *address = module->address_of(variable->second);
+  }
+  if (size) {
+    *size = variable->second.size;
+  }
+  return kSuccess;
+}
+
+API(cuFuncGetAttribute, int* out, int name) {
+  switch (name) {
+    case CU_FUNC_ATTRIBUTE_MAX_THREADS_PER_BLOCK:
+      return output(out, kMaxThreadsPerBlock);
+    case CU_FUNC_ATTRIBUTE_NUM_REGS:
+      return output(out, kRegistersPerThread);
+    default:
+      return output(out, 0);
+  }
+}
+
+API(cuOccupancyMaxActiveBlocksPerMultiprocessorWithFlags, int* out) {
+  return output(out, 1);
+}
+
+API(cuLaunchKernel, const Kernel* kernel, u32 grid_x, u32 grid_y, u32 grid_z, u32 block_x,
+    u32 block_y, u32 block_z, u32 shared_size, Stream* stream, void** arguments) {
+  return launch(kernel, {grid_x, grid_y, grid_z}, {block_x, block_y, block_z}, arguments, stream);
+}
+
+API(cuLaunchKernelEx, const CUlaunchConfig* config, const Kernel* kernel, void** arguments) {
+  Dim grid{config->gridDimX, config->gridDimY, config->gridDimZ};
+  Dim block{config->blockDimX, config->blockDimY, config->blockDimZ};
+  return launch(kernel, grid, block, arguments, reinterpret_cast<Stream*>(config->hStream));
+}
+
+API_RETURNING(FatBinary*, __cudaRegisterFatBinary, const FatBinaryWrapper* wrapper) {
+  return new FatBinary{wrapper->image};
+}
+
+API(__cudaRegisterFunction, FatBinary* binary, const void* host_symbol, Unused device_symbol,
+    const char* name) {
+  std::lock_guard guard(symbols_lock);
+  symbols.insert({host_symbol, {binary, name}});
+  return kSuccess;
+}
+
+API(__cudaPushCallConfiguration, Dim grid, Dim block, size_t shared_size, Stream* stream) {
+  call_configuration = {grid, block, shared_size, stream};
+  return kSuccess;
+}
+
+API(__cudaPopCallConfiguration, Dim* grid, Dim* block, size_t* shared_size, Stream** stream) {
+  *grid = call_configuration.grid;
+  *block = call_configuration.block;
+  *shared_size = call_configuration.shared_size;
+  *stream = call_configuration.stream;
+  return kSuccess;
+}
+
+// CUDA 13 launches by a handle that is valid on every device. The host's symbol is such a handle.
+API(__cudaGetKernel, const void** out, const void* host_symbol) {
+  return output(out, host_symbol);
+}
+
+API(cudaGetFuncBySymbol, const Kernel** out, const void* host_symbol) {
+  auto [module, name] = load_symbol(host_symbol);
+  *out = module->kernel(name);
+  if (!*out) {
+    die("no PTX for %s", name);
+  }
+  return kSuccess;
+}
+
+API(cudaLaunchKernel, const void* host_symbol, Dim grid, Dim block, void** arguments,
+    size_t shared_size, Stream* stream) {
+  const Kernel* kernel;
+  api_cudaGetFuncBySymbol(&kernel, host_symbol);
+  return launch(kernel, grid, block, arguments, stream);
+}
+
+API(cudaMemcpyToSymbol, const void* host_symbol, Address from, size_t size, size_t offset) {
+  auto [module, name] = load_symbol(host_symbol);
+  Address to;
+  if (api_cuModuleGetGlobal_v2(&to, nullptr, module, name) != kSuccess) {
+    return cudaErrorInvalidSymbol;
+  }
+  return copy_and_wait(to + offset, from, size);
+}
+
+API(cudaFuncGetAttributes, cudaFuncAttributes* out) {
+  *out = {};
+  out->maxThreadsPerBlock = kMaxThreadsPerBlock;
+  out->numRegs = kRegistersPerThread;
+  out->ptxVersion = kPtxArchitecture;
+  out->binaryVersion = kPtxArchitecture;
+  return kSuccess;
+}
+
+API_ALIAS(cuModuleLoadDataEx, cuModuleLoadData);
+API_ALIAS(cuModuleLoadFatBinary, cuModuleLoadData);
+API_ALIAS(__cudaRegisterVar, __cudaRegisterFunction);
+API_ALIAS(__cudaLaunchKernel, cudaLaunchKernel);
+API_ALIAS(cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags,
+          cuOccupancyMaxActiveBlocksPerMultiprocessorWithFlags);
+API_NO_OP(cuModuleUnload);
+API_NO_OP(cuFuncSetAttribute);
+API_NO_OP(cuFuncSetCacheConfig);
+API_NO_OP(__cudaInitModule);
+API_NO_OP(__cudaRegisterFatBinaryEnd);
+API_NO_OP(__cudaUnregisterFatBinary);
+
+}  // namespace mockgpu

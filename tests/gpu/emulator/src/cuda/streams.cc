@@ -1,0 +1,234 @@
+#include "cuda/streams.h"
+
+#include <cuda.h>
+#include <sys/prctl.h>
+#include <unistd.h>
+
+#include "cuda/devices.h"
+#include "settings.h"
+#include "trace.h"
+
+namespace mockgpu {
+
+namespace {
+
+std::recursive_mutex streams_lock;
+auto& streams = leaked<std::vector<Stream*>>();
+
+// TensorFlow polls events every 10 microseconds, which takes the CPU from the kernels it waits for.
+// Blocking here would hold its lock, so a thread that polls in vain gets longer sleeps.
+void pace_polling(bool made_progress) {
+  constexpr u64 kFastPolls = 8;
+  constexpr u64 kSlowSlackNanoseconds = 500'000;
+  constexpr u64 kDefaultSlack = 0;
+  thread_local u64 misses;
+  if (made_progress) {
+    if (misses >= kFastPolls) {
+      prctl(PR_SET_TIMERSLACK, kDefaultSlack);
+    }
+    misses = 0;
+  } else if (++misses == kFastPolls) {
+    prctl(PR_SET_TIMERSLACK, kSlowSlackNanoseconds);
+  }
+}
+
+}  // namespace
+
+bool Event::is_complete() const {
+  return !stream || stream->finished_ >= position;
+}
+
+void Event::wait() const {
+  if (is_complete()) {
+    return;
+  }
+  std::unique_lock guard(stream->lock_);
+  while (!is_complete()) {
+    stream->earliest_awaited_ = std::min(stream->earliest_awaited_, position);
+    stream->progressed_.wait(guard);
+  }
+}
+
+Stream::Stream(int device) : device(device) {
+  read_stream_settings();
+  std::lock_guard guard(streams_lock);
+  streams.push_back(this);
+}
+
+void Stream::push(std::function<void()> work) {
+  std::call_once(thread_started_, [this] { std::thread(&Stream::run, this).detach(); });
+  {
+    std::lock_guard guard(lock_);
+    queue_.push_back(std::move(work));
+    pushed_++;
+  }
+  has_work_.notify_one();
+}
+
+void Stream::launch(std::string_view name, std::function<void()> work) {
+  constexpr size_t kMaxNameLength = 200;  // Eigen's run to thousands of characters
+  trace("launch", device, 0, name.substr(0, kMaxNameLength));
+  push(std::move(work));
+}
+
+Event Stream::record() {
+  return {this, pushed_};
+}
+
+void Stream::run() {
+  prctl(PR_SET_NAME, "mockgpu stream");
+  fesetenv(FE_DFL_ENV);  // TensorFlow's threads flush denormals, and this one would inherit that
+  set_current_device(device);
+  std::minstd_rand random(gettid());
+  std::unique_lock guard(lock_);
+  while (true) {
+    has_work_.wait(guard, [this] { return !queue_.empty(); });
+    auto work = std::move(queue_.front());
+    queue_.pop_front();
+    guard.unlock();
+    int jitter = jitter_microseconds();
+    if (jitter > 0) {
+      usleep(random() % jitter);
+    }
+    work();
+    guard.lock();
+    finished_++;
+    if (finished_ >= earliest_awaited_) {
+      earliest_awaited_ = UINT64_MAX;
+      progressed_.notify_all();
+    }
+  }
+}
+
+Stream& resolve(Stream* handle) {
+  if (u64(handle) > u64(CU_STREAM_PER_THREAD)) {
+    return *handle;
+  }
+  static Stream* defaults[kMaxDevices];
+  std::lock_guard guard(streams_lock);
+  Stream*& stream = defaults[current_device()];
+  if (!stream) {
+    stream = new Stream(current_device());
+  }
+  return *stream;
+}
+
+void synchronize_device() {
+  std::vector<Event> ends;
+  {
+    std::lock_guard guard(streams_lock);
+    for (Stream* stream : streams) {
+      if (stream->device == current_device()) {
+        ends.push_back(stream->record());
+      }
+    }
+  }
+  for (const Event& end : ends) {
+    end.wait();
+  }
+}
+
+API(cuCtxGetStreamPriorityRange, int* least, int* greatest) {
+  if (least) {
+    *least = 0;
+  }
+  if (greatest) {
+    *greatest = -5;
+  }
+  return kSuccess;
+}
+
+API(cuCtxSynchronize) {
+  trace("sync", current_device(), 0, "device");
+  synchronize_device();
+  return kSuccess;
+}
+
+API(cuStreamCreate, Stream** out) {
+  return output(out, new Stream(current_device()));
+}
+
+API(cuStreamSynchronize, Stream* stream) {
+  trace("sync", resolve(stream).device, 0, "stream");
+  resolve(stream).record().wait();
+  return kSuccess;
+}
+
+API(cuStreamQuery, Stream* stream) {
+  return resolve(stream).record().is_complete() ? CUDA_SUCCESS : CUDA_ERROR_NOT_READY;
+}
+
+API(cuStreamGetCtx, Stream* stream, Context* out) {
+  return output(out, context_of(resolve(stream).device));
+}
+
+API(cuStreamIsCapturing, Unused stream, int* out) {
+  return output(out, CU_STREAM_CAPTURE_STATUS_NONE);
+}
+
+API(cuStreamWaitEvent, Stream* stream, Event* event) {
+  // A copy, since the event may be recorded again before the stream gets there.
+  Event recorded = *event;
+  if (!recorded.is_complete()) {
+    resolve(stream).push([recorded] { recorded.wait(); });
+  }
+  return kSuccess;
+}
+
+API(cuLaunchHostFunc, Stream* stream, void (*function)(void*), void* data) {
+  resolve(stream).push([=] { function(data); });
+  return kSuccess;
+}
+
+API(cuStreamAddCallback, Stream* stream, void (*function)(Stream*, int, void*), void* data) {
+  resolve(stream).push([=] { function(stream, kSuccess, data); });
+  return kSuccess;
+}
+
+API(cuEventCreate, Event** out) {
+  return output(out, new Event);
+}
+
+API(cuEventDestroy_v2, Event* event) {
+  return destroy(event);
+}
+
+API(cuEventRecord, Event* event, Stream* stream) {
+  pace_polling(true);
+  return output(event, resolve(stream).record());
+}
+
+API(cuEventQuery, Event* event) {
+  bool is_complete = event->is_complete();
+  pace_polling(is_complete);
+  return is_complete ? CUDA_SUCCESS : CUDA_ERROR_NOT_READY;
+}
+
+API(cuEventSynchronize, Event* event) {
+  trace("sync", current_device(), 0, "event");
+  Event recorded = *event;
+  recorded.wait();
+  return kSuccess;
+}
+
+API(cuEventElapsedTime, float* milliseconds) {
+  return output(milliseconds, 1);
+}
+
+API_ALIAS(cuStreamCreateWithPriority, cuStreamCreate);
+API_ALIAS(cuStreamGetCaptureInfo_v2, cuStreamIsCapturing);
+API_ALIAS(cudaDeviceGetStreamPriorityRange, cuCtxGetStreamPriorityRange);
+API_ALIAS(cudaDeviceSynchronize, cuCtxSynchronize);
+API_ALIAS(cudaStreamCreateWithPriority, cuStreamCreate);
+API_ALIAS(cudaStreamSynchronize, cuStreamSynchronize);
+API_ALIAS(cudaStreamQuery, cuStreamQuery);
+API_ALIAS(cudaStreamWaitEvent, cuStreamWaitEvent);
+API_ALIAS(cudaEventCreate, cuEventCreate);
+API_ALIAS(cudaEventCreateWithFlags, cuEventCreate);
+API_ALIAS(cudaEventDestroy, cuEventDestroy_v2);
+API_ALIAS(cudaEventRecord, cuEventRecord);
+API_ALIAS(cudaEventQuery, cuEventQuery);
+API_ALIAS(cudaEventSynchronize, cuEventSynchronize);
+API_NO_OP(cuStreamDestroy_v2);
+
+}  // namespace mockgpu
