@@ -5,7 +5,8 @@
 #
 # The wheel is kept in ${XDG_CACHE_HOME:-~/.cache}/tfdist, in a folder named by Horovod, Python and TensorFlow. The environment
 # needs tensorflow, setuptools, wheel and cmake (all from PyPI); the machine needs a C++ compiler and make.
-# In the environment: HOROVOD_VERSION; HOROVOD_GPU_OPERATIONS=NCCL makes a wheel for GPUs (its own folder).
+# In the environment: HOROVOD_VERSION; HOROVOD_GPU_OPERATIONS=NCCL makes a wheel for GPUs (its own folder), and with it
+# CUDA_RUNTIME_LINK=SHARED one that takes the CUDA runtime from the library path (its own folder too).
 set -euo pipefail
 
 version=${HOROVOD_VERSION:-0.28.1}
@@ -19,6 +20,9 @@ tensorflow=$("$python" -c 'from importlib.metadata import distributions as d
 print(next(x.version for x in d() if x.metadata["Name"].replace("_", "-") in ("tensorflow", "tensorflow-cpu")))')
 tag=$("$python" -c 'import sys, platform; print("cp%d%d-%s" % (*sys.version_info[:2], platform.machine()))')
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/tfdist/horovod-$version-tf$tensorflow-$tag${HOROVOD_GPU_OPERATIONS:+-$HOROVOD_GPU_OPERATIONS}
+if [[ ${CUDA_RUNTIME_LINK:-} == SHARED ]]; then
+    cache+=-shared
+fi
 
 if ! compgen -G "$cache/*.whl" > /dev/null; then
     command -v "${CXX:-g++}" > /dev/null || { echo "horovod_wheel: no C++ compiler (g++) on this machine" >&2; exit 3; }
@@ -44,6 +48,11 @@ GpuStreamHandle stream_executor::gpu::AsGpuStreamValue(Stream* stream) {
 CODE
             ;;
     esac
+
+    if [[ ${CUDA_RUNTIME_LINK:-} == SHARED ]]; then
+        sed -i '/^project(horovod/a set(CMAKE_CUDA_RUNTIME_LIBRARY Shared)\nset(CMAKE_SKIP_RPATH ON)' \
+            "$work/horovod-$version/CMakeLists.txt"
+    fi
 
     # The same -O3 without debug information, which slows the build and is most of the wheel.
     sed -i "s/'RelWithDebInfo'/'Release'/" "$work/horovod-$version/setup.py"
