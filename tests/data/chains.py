@@ -215,7 +215,8 @@ CHAINS = {
     "one batch": (lambda: samples().map(double).batch(100), True),
     # As tutorials write it.
     "images from a folder": (lambda: images().map(lambda x, y: (x / 255, y)).prefetch(AUTOTUNE), True),
-    "images, cached": (lambda: images().cache().shuffle(10, seed=1).prefetch(AUTOTUNE).repeat(2), True),
+    "images, cached": (lambda: images(shuffle=False).cache().shuffle(10, seed=1).prefetch(AUTOTUNE).repeat(2), True),
+    "images, shuffled and cached": (lambda: images().cache().shuffle(10, seed=1).prefetch(AUTOTUNE).repeat(2), False),
     "records of many files": (
         lambda: (
             Dataset.from_tensor_slices(files("*.tfrecord"))

@@ -92,7 +92,7 @@ FIXED = {
     "image folder": lambda: images().map(lambda x, y: x / 2).cache(),
     "unseeded, shuffled once": lambda: Dataset.range(20).map(abs).shuffle(20, reshuffle_each_iteration=False).batch(4),
     "rampable": lambda: tfdist.data.rampable(Dataset.range(20).shuffle(20).map(abs), 4).cache(),
-    "split_dataset": lambda: keras.utils.split_dataset(Dataset.range(20).shuffle(20), 0.5)[0].map(abs).batch(4),
+    "split_dataset": lambda: keras.utils.split_dataset(np.arange(20)[:, None], 0.5, shuffle=True)[0].map(abs).batch(4),
     "captured dataset": lambda: nested(Dataset.range(20).shuffle(20)).map(abs).batch(4).cache(),
 }
 
