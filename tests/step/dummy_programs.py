@@ -40,7 +40,7 @@ class Custom(keras.Model):
         with tf.GradientTape() as tape:
             errors = tf.square(self(x, training=True) - y)
             loss = tf.sqrt(tf.reduce_sum(errors)) + 0.1 * tf.reduce_max(errors)
-        self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights, strict=True))
+        self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights))
         context = tf.distribute.get_replica_context()
         return {"count": context.all_reduce("SUM", tf.shape(x)[0]), "gathered": tf.reduce_sum(context.all_gather(y, 0))}
 
@@ -103,6 +103,17 @@ def composite():
     ragged = tf.RaggedTensor.from_tensor(numbers, [1, 2, 3, 1, 2])
     inputs = {"text": TOKENS.astype(str), "ragged": ragged, "sparse": tf.sparse.from_dense(numbers)}
     return [Reader().predict(batches(inputs), verbose=0)]
+
+
+def stages(wrap=lambda model: model):
+    @keras.saving.register_keras_serializable()
+    def needs_a_sample(x):
+        return tf.tanh(x) + 0 * x[0]
+
+    model = wrap(keras.Sequential([keras.Input((3,)), layers.Dense(2, needs_a_sample), layers.Dense(1, needs_a_sample)]))
+    model.compile("sgd", "mse")
+    data = batches(TOKENS.astype("float32") / 4)
+    return [model.fit(data, shuffle=False, verbose=0).history["loss"], model.predict(data, verbose=0)]
 
 
 def run(*names):

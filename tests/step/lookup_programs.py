@@ -44,7 +44,7 @@ class Lookups(layers.Layer):
 
     def call(self, tokens):
         outputs = tf.cast(tokens, tf.float32)[..., None] / 4
-        for use, table in zip(self.uses, self.tables):  # noqa: B905  # AutoGraph's zip has no `strict`
+        for use, table in zip(self.uses, self.tables):
             outputs += USES[use](table, tokens)
         return outputs
 
@@ -54,7 +54,7 @@ class Clipping(keras.Model):
         with tf.GradientTape() as tape:
             loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
         gradients, _ = tf.clip_by_global_norm(tape.gradient(loss, self.trainable_weights), 0.1)
-        self.optimizer.apply_gradients(zip(gradients, self.trainable_weights))  # noqa: B905
+        self.optimizer.apply_gradients(zip(gradients, self.trainable_weights))
         return {"loss": loss}
 
 
@@ -125,7 +125,7 @@ def custom_loop():
     def step(tokens, targets):
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.square(model(tokens) - targets))
-        optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights))  # noqa: B905
+        optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights))
 
     train = tf.function(lambda batch: strategy.run(step, batch))
     for batch in strategy.experimental_distribute_dataset(batches()):

@@ -8,6 +8,7 @@ import tensorflow as tf
 from tfdist._compat.variables import first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
+from tfdist.pipeline.empty_microbatches import with_dummy_sample
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights
 from tfdist.state.placement import is_sharded
@@ -96,7 +97,10 @@ class CompiledStage:
     def _forward_and_backward(self, notes: dict[str, Any], *given: tf.Tensor) -> list[tf.Tensor]:
         inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
-            outputs, losses = self._call(inputs, weights)
+            if self._factors is None:  # K-FAC would count the dummy
+                outputs, losses = with_dummy_sample(self._model, inputs, lambda padded: self._call(padded, weights))
+            else:
+                outputs, losses = self._call(inputs, weights)
             loss = tf.add_n([tf.cast(each, tf.float32) for each in losses] or [tf.zeros([])])
             notes["operations"] = len(tf.compat.v1.get_default_graph().get_operations())
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
