@@ -33,6 +33,8 @@ def environment() -> dict[str, str]:
         # Autotuning scans megabytes of guard zones with a kernel.
         "TF_CUDNN_USE_AUTOTUNE": "0",
         "TF_DISABLE_RZ_CHECK": "1",
+        # TensorFlow compiles many elementwise kernels at their first use, which takes seconds in every process.
+        "TF_JIT_CACHE_DIR": f"{folder}-kernels",
     }
 
 
