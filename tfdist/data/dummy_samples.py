@@ -40,9 +40,11 @@ class DummySamples:
             to_ranks: Whether all ranks take the sample of the first one that has any; must be equal on all ranks.
             to_devices: Whether another replica of this rank needs it.
         """
+        with outside_xla(), tf.device(device):  # measured on the host, the whole shard would be copied there
+            count = count_samples(shard)
         with outside_xla(), tf.device("CPU:0"):
             is_needed = tf.logical_or(to_ranks, to_devices)
-            rows = tf.minimum(count_samples(shard), tf.cast(is_needed, tf.int64))
+            rows = tf.minimum(count, tf.cast(is_needed, tf.int64))
             sample = []
             for component in _batched(shard):
                 with tf.device(device if _is_on_gpu(component, device) else "CPU:0"):
