@@ -17,6 +17,7 @@ from tfdist.data.datasets import chain
 from tfdist.data.datasets.elastic_map import unmapped_batches
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import _shard_files
+from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 
 Dataset = tf.data.Dataset
@@ -39,7 +40,7 @@ def sharded(dataset):
 def elastic(dataset):
     batches = unmapped_batches(GlobalInput(rewrite_for_ranks(dataset, 0), WORLD, is_whole=True).plan)
     replica, count = tf.constant(0, tf.int64), tf.constant(2, tf.int64)
-    shards = batches.dataset.flat_map(lambda *batch: batches.shard(batch if len(batch) > 1 else batch[0], [replica], count))
+    shards = batches.dataset.flat_map(no_autograph(lambda batch: batches.shard(batch, [replica], count)))
     return [shard.numpy().tolist() for (shard,) in shards]
 
 
@@ -79,6 +80,11 @@ def test_random_passes_over_random_pipelines(seed):
             offset.assign_add(1000)
 
     assert list(passes(elastic if seed % 4 == 3 else sharded)) == list(passes(first_halves))
+
+
+def test_an_elastic_job_maps_in_parallel_with_a_variable():
+    offset = tf.Variable(10, dtype=tf.int64)
+    assert elastic(Dataset.range(7).map(lambda x: x + offset, 2).batch(4)) == [[10, 11], [14, 15]]
 
 
 def with_noise(x, seed):

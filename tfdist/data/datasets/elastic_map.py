@@ -65,6 +65,9 @@ def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
         start = tf.minimum(bounds[0][0], end - 1)  # without a sample there would be no element: one is mapped, and dropped
         own = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
         mapped = remap(samples.maps, on_element(lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), own), own)
+        if any(tensor.dtype == tf.resource for tensor in mapped._map_func.function.captured_inputs):
+            # A map that reads a variable or table gets a control edge, on which tf.data's fusion of map and batch fails.
+            mapped = mapped.take(end - start)
         local = batching.tagged_batches(mapped, end - start)
         return fast_map(local, lambda pair: tuple(slice_batch(pair[0], first - start, last - start) for first, last in bounds))
 
