@@ -15,6 +15,22 @@ from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 _ROUNDS, _STEPS, _LAYERS = 7, 10, 4
 _SIZES_BYTES = (2**12, 2**16, 2**20, 2**24, 2**27)
+_SLOW_GPU_S = 0.02  # for a million additions, which take real GPUs microseconds
+
+
+def _has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
+    """Whether the usual sizes would take hours on any rank's GPU, as under emulation. All ranks must call it."""
+    if not are_gpus(strategy.devices):
+        return False
+    times_s = []
+    with tf.device(strategy.devices[0]):
+        values = tf.ones([2**20])
+        for _ in range(3):  # the first loads the kernels
+            start_s = time.perf_counter()
+            (values + values)[0].numpy()
+            times_s.append(time.perf_counter() - start_s)
+    is_slow = np.array(min(times_s) > _SLOW_GPU_S, np.int64)
+    return bool(strategy.extended.group.all_gather_stacked(is_slow).any())
 
 
 def time_all_reduce(strategy: HierarchicalStrategy, size_bytes: int, repeats: int) -> tuple[list[float], bool]:
@@ -48,7 +64,11 @@ def bandwidth(strategy: HierarchicalStrategy) -> Iterator[Result]:
     if count == 1:
         yield Result("bandwidth", "skipped", "there is one device")
         return
-    for size_bytes in _SIZES_BYTES:
+    sizes_bytes: tuple[int, ...] = _SIZES_BYTES
+    if _has_slow_gpus(strategy):
+        sizes_bytes = _SIZES_BYTES[:3]
+        yield Result("bandwidth", "skipped", "messages above 1 MiB, since a GPU is very slow or emulated")
+    for size_bytes in sizes_bytes:
         times_s, is_right = time_all_reduce(strategy, size_bytes, _ROUNDS)
         time_s = statistics.median(times_s)
         spread = f"{1e3 * time_s:.2f} ms ({1e3 * min(times_s):.2f} to {1e3 * max(times_s):.2f})"
@@ -64,6 +84,8 @@ def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
         yield Result("scaling", "skipped", "there is one device")
         return
     size = (4096, 1024) if are_gpus(strategy.devices) else (256, 64)
+    if _has_slow_gpus(strategy):
+        size = (16, 4)
     sides = {"one device": _epoch(one_device(strategy), *size), "tfdist": _epoch(strategy, *size)}
     if strategy.size == 1:
         sides["MirroredStrategy"] = _epoch(tf.distribute.MirroredStrategy(strategy.devices), *size)
