@@ -4,14 +4,16 @@ PYTHON ?= python3
 TENSORFLOW ?= tensorflow-cpu
 # How many tests run at a time; one of several ranks uses several cores by itself.
 TESTS ?= 2
-# With BRIEF=1, "test", "test-oldest", "test-addons" and "image-test" run the part that .ci/run has time for: see tests/conftest.py.
+# With BRIEF=1, "test", "test-oldest", "test-addons", "test-hub" and "test-gpu" run the part that .ci/run has time for: see tests/conftest.py.
 BRIEF ?=
 # Tests mostly build and optimize graphs, which takes a fifth less time with jemalloc on huge pages. ALLOCATOR= turns it off.
 ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2),LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
+# NVIDIA's libraries take gigabytes, so they are installed only on a machine with a GPU.
+CUDA = $(if $(wildcard /dev/nvidia[0-9]*),gpu,gpu-emulator)
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons test-hub hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test scenario-test clean
+.PHONY: help train test test-quick test-oldest test-next test-addons test-hub test-gpu hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test scenario-test clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -26,16 +28,20 @@ test-quick: .venv/tested ## Run what to run after each change: pure tests, and o
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "pure or quick"
 
 test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested) ## Run all tests on the oldest versions that the current stack allows
-	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),oldest,not pure)"
+	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
 
 test-next: .venv-next/tested ## Run tests on the newest TensorFlow and Keras, pre-releases too, and count by file what fails
 	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not pure and not rest"
 
-test-addons: .venv-addons/tested ## Run the tests that touch TensorFlow or Keras on the addons stack
-	.venv-addons/bin/$(PYTEST) -m "not pure$(if $(BRIEF), and not rest)"
+test-addons: .venv-addons/$(if $(BRIEF),ready,tested) ## Run the tests that touch TensorFlow or Keras on the addons stack
+	.venv-addons/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
 
 test-hub: .venv-hub/ready ## Test each feature on tiny KerasHub models
-	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub
+	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(if $(BRIEF),-m "not rest")
+
+test-gpu: $(if $(BRIEF),.venv-gpu/ready,.venv-gpu/tested .venv-hub/ready) ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects
+	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m "not rest")
+	$(if $(BRIEF)$(CASES),,$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub)
 
 hub-pretrained: .venv-hub/ready ## Compare distilgpt2 on 2 ranks with one process; downloads 350 MB; CASES="lora or gpipe" selects
 	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
@@ -86,8 +92,10 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 	./tools/horovod.sh .venv
 	touch $@
 
-.venv-addons/tested: setup.cfg docker/horovod_wheel.sh tools/environment.sh
+.venv-addons/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-addons addons,test
+
+.venv-addons/tested: .venv-addons/ready docker/horovod_wheel.sh
 	./tools/horovod.sh .venv-addons
 	touch $@
 
@@ -106,7 +114,14 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 
 # KerasHub needs an older Keras, and `tensorflow` in place of `tensorflow-cpu`.
 .venv-hub/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-hub hub,test
+	./tools/environment.sh $(PYTHON) .venv-hub hub,test,$(CUDA)
+
+.venv-gpu/ready: setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-gpu test,$(CUDA)
+
+.venv-gpu/tested: .venv-gpu/ready docker/horovod_wheel.sh tools/horovod_nccl.sh
+	./tools/horovod_nccl.sh .venv-gpu
+	touch $@
 
 # PyTorch and JAX, which benchmarks compare with.
 .venv-peers/ready: setup.cfg tools/environment.sh
@@ -127,12 +142,10 @@ newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 min
 scenario-test: .venv/tested ## Run six user tasks by the manual's commands, about 5 minutes; those on two hosts need root
 	.venv/bin/python -m pytest tests/scenarios/run.py
 
-audit: .venv/tested ## Train each feature through the device backend, and check that on GPUs no gradient would leave them; about 8 minutes
-	.venv/bin/python -m tests.audit
-
-audit-kernels: ## Write the extract of GPU kernels that the audit uses, from TensorFlow's CUDA wheel
-	./tools/environment.sh $(PYTHON) .venv-cuda tensorflow
-	.venv-cuda/bin/python -m tests.audit.kernels
+# Former names: the GPU tests check by the emulator's trace what these simulated.
+audit audit-kernels:
+	@echo '"make $@" is now "make test-gpu".' >&2
+	$(MAKE) test-gpu
 
 soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
 	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
@@ -148,4 +161,4 @@ soak: .venv/tested ## Kill training at 24 moments, on three layouts; about 9 min
 	.venv/bin/python tests/killing.py
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-cuda results docs/_build
+	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-gpu results docs/_build

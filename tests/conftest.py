@@ -1,17 +1,16 @@
 """Warnings are errors, in every test and on every rank, but for the same few; references are shared by all processes of a run.
 
-Four marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one stack only; "quick" for one
+Five marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one stack only; "quick" for one
 test of several ranks of each family, which `make test-quick` runs beside the pure ones; "oldest" for one test of each feature,
-which `.ci/run` runs on the oldest versions allowed; and "rest" for what `.ci/run` leaves out.
+which is worth running on the oldest versions allowed; "every_stack" for what `.ci/run` runs there and on Keras 2; and "rest" for
+what `.ci/run` leaves out.
 """
 
-import importlib.metadata
 import os
 import shutil
 import signal
 import tempfile
 
-from tests.harness import Layout
 from tests.rank import ALLOWED_WARNINGS, collect_seldom
 from tests.references import FOLDER
 
@@ -52,24 +51,7 @@ PURE = (
     "cluster/test_notice.py",
     "cluster/test_world.py",
 )
-# Engines, launchers and commands.
-BELOW_KERAS = (
-    "cli/",
-    "comm/",
-    "compression/",
-    "elastic/",
-    "preemption/test_jobs.py",
-    "cluster/test_devices.py",
-    "test_docs.py",
-    "test_docstrings.py",
-    "strategy/test_failures.py",
-    "test_harness.py",
-    "test_netlab.py",
-    "cluster/test_run_function.py",
-    "step/test_training.py::test_training_in_other_layouts",
-)
 QUICK = (
-    "audit/test_placement.py::test_one_process_and_the_audit_itself",
     "callbacks/test_rollback_on_divergence.py::test_all_ranks_go_back[mpi-2x1]",
     "comm/reducers/test_reducers.py::test_what_int8_does_not_send_is_sent_later",
     "comm/backends/test_backends.py::test_host_and_tensor_methods[horovod-2x1]",
@@ -118,45 +100,53 @@ OLDEST = (
     "comm/backends/test_device.py::test_each_collective[mpi-3x1]",
     "xla/test_compiled_steps.py::test_fit_evaluate_and_predict[none-1x2]",
 )
-# The product's main case: 2 processes with 2 devices each.
-MOST_DEVICES = ("step/test_training.py::test_training[",)
-# The promises to users, and the addons themselves.
-ALWAYS = ("compat/",)
-KERAS_3 = importlib.metadata.version("keras") >= "3"
+# What `.ci/run` runs on each stack. Each stack has its own stored files.
+EVERY_STACK = (
+    "compat/test_api.py",
+    "compat/test_addons.py",
+    "compat/test_private_names.py",
+    "compat/test_stored.py",
+    "step/test_dummy_samples.py::test_fit_evaluate_predict_and_a_custom_step[none-1x2]",
+    "step/test_training.py::test_ranks_shuffle_alike_without_a_seed_of_the_user[mpi-2x1]",
+    "step/test_unknown_length.py::test_the_end_decays_no_weights_on_any_device[none-1x2]",
+)
+# What it adds on the newest stack, besides `PURE`, `QUICK` and `OLDEST`.
+NEWEST_STACK = (
+    "compat/test_tf_keras.py",
+    "step/test_shared_lookups.py::test_every_kind_of_lookup[mpi-2x1]",
+    "step/test_training.py::test_training[mpi-2x2]",
+    "strategy/test_tensorflow_cluster.py::test_a_job_survives_a_pause_and_obeys_sigterm",
+)
+# And there, the tests of these that start no ranks.
+IN_ONE_PROCESS = ("compat/test_interface.py", "compression/", "data/", "optimizers/", "state/", "test_docs.py")
+SLOW = ("test_docs.py::test_block_runs",)
+ON_GPUS = (
+    "gpu/test_emulator.py::test_operations_match_the_cpu",
+    "gpu/test_failures.py::test_a_timed_out_step_is_neither_applied_nor_saved[tensorflow-2x1-3-xla]",
+    "gpu/test_features.py::test_equals_its_cpu_reference[plain-none-1x2-xla]",
+    "gpu/test_features.py::test_equals_its_cpu_reference[lstm-none-1x2-graph]",
+    "gpu/test_features.py::test_equals_its_cpu_reference[float16-tensorflow-2x1-graph]",
+    "gpu/test_features.py::test_equals_its_cpu_reference[hierarchical_lars-tensorflow-2x2-xla]",
+    "gpu/test_features.py::test_equals_its_cpu_reference[shard_weights-tensorflow-2x1-graph]",
+    "gpu/test_placement.py::test_code_outside_of_replicas_runs_on_the_gpu_of_its_rank",
+)
+ON_KERAS_HUB = ("hub/test_keras_hub.py::test_causal_lm[plain]", "hub/test_keras_hub.py::test_classifier[shard_weights]")
 
 
-def rest(items):
-    """What `.ci/run` leaves out, so that it ends within its time. Tests of one process run, but on Keras 2 not `BELOW_KERAS`.
-
-    ```
-    tests of several ranks    run in one layout: the most processes, with the fewest devices (the most for `MOST_DEVICES`)
-    current stack             the first of each file, which should be its broadest; `ALWAYS`, `QUICK` and `OLDEST`
-    addons stack              `ALWAYS` and `OLDEST`
-    ```
-    """
-    tests, files = {}, set()
-    for item in items:
-        place, layout = item.nodeid.removeprefix("tests/"), getattr(getattr(item, "callspec", None), "params", {}).get("layout")
-        if not KERAS_3 and place.startswith(BELOW_KERAS):
-            yield item
-        elif isinstance(layout, Layout):
-            tests.setdefault(place.partition("[")[0], []).append((layout, place, item))
-    for layouts in tests.values():
-        _, place, taken = min(layouts, key=lambda each: (-each[0].processes, each[0].devices))
-        if place.startswith(MOST_DEVICES):
-            _, place, taken = max(layouts, key=lambda each: (each[0].processes, each[0].devices))
-        runs = place.startswith(ALWAYS) or (KERAS_3 and taken.path not in files)
-        files.add(taken.path)
-        listed = (*QUICK, *OLDEST) if KERAS_3 else OLDEST
-        yield from (item for _, place, item in layouts if not (runs and item is taken) and not place.startswith(listed))
+def is_in_ci(item):
+    """Whether `.ci/run` has time for a test."""
+    name = item.nodeid.removeprefix("tests/")
+    if name.startswith(PURE + QUICK + OLDEST + EVERY_STACK + NEWEST_STACK + ON_GPUS + ON_KERAS_HUB):
+        return True
+    return name.startswith(IN_ONE_PROCESS) and not name.startswith(SLOW) and "layout" not in item.fixturenames
 
 
 def pytest_collection_modifyitems(items):
-    for item in rest(items):
-        item.add_marker("rest")
     for item in items:
+        if not is_in_ci(item):
+            item.add_marker("rest")
         place = item.nodeid.removeprefix("tests/")
-        for name, places in (("pure", PURE), ("quick", QUICK), ("oldest", OLDEST)):
+        for name, places in (("pure", PURE), ("quick", QUICK), ("oldest", OLDEST), ("every_stack", EVERY_STACK)):
             if place.startswith(places):
                 item.add_marker(name)
 
@@ -168,6 +158,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "pure: touches neither TensorFlow nor Keras")
     config.addinivalue_line("markers", "quick: one test of several ranks of each family")
     config.addinivalue_line("markers", "oldest: one test of each feature, for the oldest versions allowed")
+    config.addinivalue_line("markers", "every_stack: what CI runs on Keras 2 and on the oldest versions")
     config.addinivalue_line("markers", "rest: a change need not wait for it")
     config.addinivalue_line("filterwarnings", "error")
     for message, category in ALLOWED_WARNINGS:

@@ -42,15 +42,16 @@ _MODULES = (
 
 
 @functools.cache
-def preloaded(legacy_keras: bool = False) -> str:
+def preloaded(legacy_keras: bool = False, without_tfdist: bool = False) -> str:
     """The socket of this process's server, which is started at the first call.
 
-    With `legacy_keras` it is a second server, which has imported only TensorFlow, under TF_USE_LEGACY_KERAS=1.
+    With `legacy_keras` it is a second server, which has imported only TensorFlow, under TF_USE_LEGACY_KERAS=1. So is the
+    one `without_tfdist`, for references that no patch can have changed.
     """
     folder = tempfile.mkdtemp(prefix="tfdist-preloaded-")
     path = os.path.join(folder, "socket")
     environ = os.environ | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH} | (LEGACY_KERAS if legacy_keras else {})
-    modules = ("tensorflow", "pytest") if legacy_keras else _MODULES
+    modules = ("tensorflow", "pytest") if legacy_keras or without_tfdist else _MODULES
     server = subprocess.Popen(
         [sys.executable, "-W", "ignore", __file__, path, *modules],
         env=environ,

@@ -9,7 +9,6 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.audit.programs import Program, PROGRAMS, run_and_audit
 from tests.comm.reducers.test_subgroup import bytes_between_hosts
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
@@ -138,12 +137,3 @@ def test_xla():
 def test_residuals_are_resumed():
     for name in ("shard_optimizer", "shard_weights"):
         check_resume("ab", "int8", {name: True})
-
-
-@pytest.mark.skipif(keras.__version__ < "3", reason="the stored kernels are those of the current stack")
-@on_ranks(Layout(2, 2, "tensorflow"))
-def test_gradients_stay_on_the_device():
-    for name in ("shard_optimizer", "shard_weights"):
-        options = {name: True, "compression": "int8", "fusion_bytes": 2**16}
-        PROGRAMS[name] = Program(options.copy, tolerance=1e-2, is_lossy=True)
-        assert not (faults := run_and_audit(name).faults), (name, faults)

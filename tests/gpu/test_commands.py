@@ -1,0 +1,72 @@
+"""The commands that users type: a large-batch recipe on two test hosts with two GPUs each, and `tfdist selftest`."""
+
+import json
+import pathlib
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from examples.digits import load_images
+from tests import netlab
+from tests.gpu.launch import needs_emulator, visible_gpus
+from tests.gpu.training import assert_close, assert_equal_replicas
+from tests.harness import launch_environ, skip_unless_installed
+from tests.references import once
+
+TIMEOUT_S = 900
+RECIPE = [sys.executable, str(pathlib.Path(__file__).with_name("mnist_recipe.py"))]
+FLOAT16_ROUNDING = 2 * np.finfo("float16").eps
+
+pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
+
+
+def load(path):
+    with np.load(path) as file:
+        return dict(file)
+
+
+def train_on_one_gpu(folder):
+    subprocess.run([*RECIPE, folder, "--one-device"], env=launch_environ(folder) | visible_gpus(1), timeout=TIMEOUT_S, check=True)
+    return load(folder / "one_device.npz")
+
+
+@needs_emulator  # it gives each test host GPUs of its own
+@pytest.mark.parametrize(("launcher", "processes"), [("tfdist", 4), ("tfdist", 2), ("horovodrun", 4)])
+def test_the_large_batch_recipe_on_two_hosts_equals_one_gpu(launcher, processes, tmp_path):
+    if reason := netlab.why_not():
+        pytest.skip(reason)
+    (x, y), (test_x, test_y) = load_images()
+    np.savez(tmp_path / "digits.npz", x=x[:640], y=y[:640], test_x=test_x[:256], test_y=test_y[:256])
+    with netlab.Lab(hosts=2) as lab:
+        if launcher == "horovodrun":
+            skip_unless_installed("horovod")
+            command = ["horovodrun", "--start-timeout", "180", *lab.horovodrun_options(processes // 2)]
+        else:
+            command = ["tfdist", "run", "-np", str(processes), "-H", ",".join(lab.hosts)]
+        environ = launch_environ(tmp_path) | lab.environ() | {"MOCKGPU_DEVICES": "2"}
+        print(lab.run([*command, *RECIPE, str(tmp_path)], TIMEOUT_S, environ))
+    ranks = [load(tmp_path / f"rank{rank}.npz") for rank in range(processes)]
+    expected = once("mnist recipe", lambda: train_on_one_gpu(tmp_path))
+    print(f"test accuracy: {ranks[0]['accuracy']:.3f}; on one GPU: {expected['accuracy']:.3f}")
+    path = str(ranks[0]["path"])
+    assert path.startswith("2 hosts")
+    assert "stay on the devices" in path
+    assert ("Horovod" in path) == (launcher == "horovodrun")
+    assert ranks[0]["accuracy"] > 0.75
+    compared = ("change", "loss")
+    assert_close({name: ranks[0][name] for name in compared}, {name: expected[name] for name in compared}, FLOAT16_ROUNDING)
+    assert_equal_replicas([rank["change"] for rank in ranks])
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_selftest(processes, tmp_path):
+    command = ["tfdist", "selftest", "-np", str(processes)]
+    subprocess.run(command, cwd=tmp_path, env=launch_environ(tmp_path) | visible_gpus(2), timeout=TIMEOUT_S, check=True)
+    results = json.loads((tmp_path / "tfdist-selftest.json").read_text())["results"]
+    assert "NCCL" in results[0]["detail"]
+    passed = {result["name"] for result in results if result["status"] == "passed"}
+    assert passed >= {"plain", "xla", "mixed-precision", "lars", "dgc"}
+    assert ("sharding" in passed) == (processes == 2)
+    assert {result["name"] for result in results if result["status"] == "measured"} >= {"bandwidth", "scaling"}

@@ -1,0 +1,83 @@
+"""Each feature on GPUs equals its CPU reference, and keeps its gradients on the GPUs."""
+
+import pytest
+
+from tests.gpu.cases import CASES, Reference
+from tests.gpu.emulator import control
+from tests.gpu.launch import in_plain_process, on_cpus, on_gpus
+from tests.gpu.tracing import sizes
+from tests.gpu.training import assert_close, assert_equal_replicas, distribute, OUTPUTS, train, train_reference
+from tests.harness import Layout
+from tests.references import once
+
+GRADIENT_BYTES = 4 * OUTPUTS
+"""The size of the smallest dense layer's gradient, and of one row of an embedding's. Scalars and indices are smaller."""
+HOROVOD_CASES = (
+    "plain",
+    "embeddings",
+    "float16",
+    "dgc",
+    "int8",
+    "powersgd",
+    "shard_optimizer",
+    "shard_weights",
+    "local_sgd",
+)
+
+
+def layout_of(name, launcher="tensorflow"):
+    processes, devices = map(int, name.split("x"))
+    return Layout(processes, devices, launcher if processes > 1 else "none")
+
+
+def combinations():
+    for name, case in CASES.items():
+        for layout in case.layouts:
+            yield name, layout_of(layout), "graph"
+            if case.compiles:
+                yield name, layout_of(layout), "xla"
+    yield "plain", layout_of("2x2", "mpi"), "xla"
+    yield "shard_optimizer", layout_of("2x1", "mpi"), "graph"
+    yield "1f1b_over_ranks", layout_of("2x1", "mpi"), "graph"
+    yield "plain", layout_of("2x2", "horovod"), "graph"
+    for name in HOROVOD_CASES:
+        yield name, layout_of("2x1", "horovod"), "xla"
+
+
+def train_on_rank(name, layout, mode):
+    return train(CASES[name], distribute(CASES[name], layout), jit_compile=mode == "xla")
+
+
+def train_alone(name):
+    return train_reference(CASES[name])
+
+
+def reference_values(name, layout=None):
+    if CASES[name].reference is not Reference.SAME_LAYOUT:
+        return once(name, lambda: in_plain_process(train_alone, name).values)
+    layout = layout_of(f"{layout.processes}x{layout.devices}")
+    return once((name, layout), lambda: on_cpus(layout, train_on_rank, name, layout, "graph")[0].values)
+
+
+def assert_gradients_stay_on_gpus(case, steps):
+    assert steps
+    events = [event for step in steps for event in step]
+    print("copies to the host in each step:", [sizes(step, "d2h") for step in steps])
+    print("copies between GPUs:", sorted(set(sizes(events, "p2p"))))
+    assert sizes(events, "launch")
+    if not case.uses_host:
+        assert max(sizes(events, "d2h"), default=0) < GRADIENT_BYTES, "a gradient was copied to the host"
+
+
+@pytest.mark.parametrize(("name", "layout", "mode"), list(combinations()), ids=str)
+def test_equals_its_cpu_reference(name, layout, mode):
+    case = CASES[name]
+    results = on_gpus(layout, train_on_rank, name, layout, mode)
+    for result in results:
+        assert_close(result.values, reference_values(name, layout), case.tolerance)
+    assert_equal_replicas([replica for result in results for replica in result.replicas])
+    if control.is_active():
+        for result in results:
+            assert_gradients_stay_on_gpus(case, result.steps)
+            if name == "plain":  # as in plain Keras: the loss and the metric, for the logs
+                assert max(len(sizes(step, "d2h")) for step in result.steps) == 2
