@@ -18,7 +18,7 @@ from tfdist.data.datasets.elastic_map import unmapped_batches
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import _shard_files
 from tfdist.data.datasets.rebuild import no_autograph
-from tfdist.data.datasets.rewrites import rewrite_for_ranks
+from tfdist.data.datasets.rewrites import redirect_cached_reads, rewrite_for_ranks
 
 Dataset = tf.data.Dataset
 WORLD = World(0, Topology(("a", "b"), (1, 1)))
@@ -155,3 +155,13 @@ def test_predictions_match_the_labels_of_a_cached_shuffle():
         for part in (data, data.take(2), data.skip(2)):
             predicted = model.predict(part, verbose=0)
             np.testing.assert_array_equal(predicted, np.concatenate([y for _, y in part]))
+
+
+def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("tfdist.data.datasets.rebuild.resource_of", lambda dataset: None)
+    redirect_cached_reads()
+    dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)
+    assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))
+    assert "reshuffle it independently" in caplog.text
+    assert sorted(map(int, dataset.filter(lambda number: number < 3))) == [0, 1, 2]
+    assert "Through `filter`" in caplog.text

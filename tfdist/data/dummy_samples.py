@@ -50,16 +50,15 @@ class DummySamples:
                 with tf.device(device if _is_on_gpu(component, device) else "CPU:0"):
                     sample.append(first_rows(component, rows))
             arguments = [to_ranks, rows, *tf.nest.flatten(sample, expand_composites=True)]
-            store = functools.partial(self._store, self._group.is_isolated)
             return self._group.between_collectives(
-                lambda: tf.cond(is_needed, lambda: tf.numpy_function(store, arguments, tf.bool), lambda: tf.constant(False))
+                lambda: tf.cond(is_needed, lambda: tf.numpy_function(self._store, arguments, tf.bool), lambda: tf.constant(False))
             )
 
-    def _store(self, is_isolated: bool, to_ranks: np.ndarray, rows: np.ndarray, *arrays: np.ndarray) -> np.ndarray:
+    def _store(self, to_ranks: np.ndarray, rows: np.ndarray, *arrays: np.ndarray) -> np.ndarray:
         sample = [np.array(array) for array in arrays] if rows else []
         if to_ranks:
             sample = _decode(self._group.first_text(_encode(sample), "share a sample with replicas that have none"))
-        if sample or is_isolated:  # else the iterator of per-rank data has left one for this step
+        if sample:  # else the iterator of per-rank data has left one for this step
             self._sample = sample
         return np.array(True)
 

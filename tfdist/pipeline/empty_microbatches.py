@@ -36,6 +36,8 @@ def _accepts_dummy(stage: keras.Model, inputs: list[tf.Tensor]) -> bool:
     for layer in stage._flatten_layers():
         if getattr(layer, "synchronized", False) or (isinstance(layer, keras.layers.Embedding) and layer.input_dim == 1):
             return False
+        if isinstance(layer, keras.layers.IntegerLookup | keras.layers.CategoryEncoding):  # 1 may be out of range
+            return False
     return all(tensor.shape.rank and tensor.shape[0] is None for tensor in inputs)
 
 

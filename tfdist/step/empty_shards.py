@@ -29,6 +29,8 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     """Whether this rank may have to give or take a dummy sample, as far as static shapes tell."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
+    if group.is_isolated:  # no other rank can send a sample in a local step, and an invented one may be invalid
+        return False
     shards = of_replicas(batch, group)
     counts = [static_count(shard) or 0 for shard in shards]
     world = group.active_world

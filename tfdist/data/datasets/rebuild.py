@@ -1,5 +1,6 @@
 """Reapplies the transformations of a user's pipeline to another dataset."""
 
+import logging
 from collections.abc import Callable
 
 import tensorflow as tf
@@ -11,6 +12,7 @@ from tfdist.data.datasets.fast_map import wrap_variant
 from tfdist.data.datasets.resources import original_of, resource_of
 from tfdist.data.sharding_plan import Node
 
+_log = logging.getLogger(__name__)
 # AutoGraph would spend a second of the first step on these functions.
 no_autograph = tf.autograph.experimental.do_not_convert
 
@@ -23,12 +25,19 @@ def reapply(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
 def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Shares the seed generator of the user's shuffle, so that a pass over either one reshuffles both."""
     original = original_of(given)
+    seed_generator = resource_of(original)
+    if seed_generator is None:
+        seed_generator = tf.raw_ops.DummySeedGenerator()
+        _log.warning(
+            "This dataset is too large, or cannot be serialized, so your own loops over it and Keras's methods reshuffle it "
+            "independently: its order in an epoch may differ from that of one process."
+        )
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
         buffer_size=original._buffer_size,
         seed=original._seed,
         seed2=original._seed2,
-        seed_generator=resource_of(original),
+        seed_generator=seed_generator,
         reshuffle_each_iteration=original._reshuffle_each_iteration,
         **dataset._flat_structure,
     )

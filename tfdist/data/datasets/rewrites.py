@@ -52,7 +52,14 @@ def redirect_cached_reads(patch: Patch) -> None:
         caches = list(filter(_is_cache, sources(self))) if tf.executing_eagerly() else []
         dataset = self
         if any(any(map(_needs_rewrite, sources(cache))) and not is_repeatable(cache) for cache in caches):
-            dataset = _rewritten(dataset)
+            try:
+                dataset = _rewritten(dataset)
+            except UnsupportedError as error:
+                _log.warning(
+                    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its order and random values may "
+                    "differ from those of `fit` and `predict`. Use `cache()` in memory.",
+                    error.received["transformation"],
+                )
         if caches and dataset.options().deterministic is False:
             dataset = in_order(dataset)
         return create(dataset)
@@ -93,7 +100,7 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
         raise UnsupportedError(
             "Each rank needs its own cache file, which cannot be arranged before this transformation: use `cache()` in memory, "
             "or cache after it.",
-            cache=files[0],
+            cache=files[0] if files else "",
             transformation=rebuilt.kind,
         )
     return rebuilt
@@ -169,8 +176,6 @@ def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
             return upstream.apply(tf.data.experimental.assert_cardinality(original.cardinality()))
         case "batch":
             return Batching(node).global_batches(upstream)
-        case "shuffle" if resource_of(original) is None:
-            return None
         case "repeat" | "shard" | "shuffle" | "skip" | "take":
             return reapply(node, upstream)
     return None
