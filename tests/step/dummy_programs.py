@@ -80,14 +80,32 @@ def custom_step():
     return results(model, batches())
 
 
-def per_rank():
+@keras.saving.register_keras_serializable()
+def needs_a_sample(x):
+    return tf.tanh(x) + 0 * x[0]
+
+
+class Pairs(layers.Layer):
+    """Accepts no rows, but not a single one."""
+
+    def call(self, x):
+        return tf.reshape(tf.tanh(tf.reshape(x, [-1, 2])), [-1, 1])
+
+
+def per_rank_pairs():
+    return per_rank(Pairs(), batches().take(1).repeat(2))
+
+
+def per_rank(last_layer=None, local_data=None):
     """The first rank has no data, and the second has all."""
-    model = aligner()
+    model = keras.Sequential([keras.Input((3,)), layers.Dense(1), last_layer or layers.Activation(needs_a_sample)])
     model.compile("sgd", "mse")
-    data = batches()
+    if local_data is None:
+        local_data = batches()
+    data = local_data
     strategy = tf.distribute.get_strategy()
     if getattr(strategy, "size", 1) > 1:
-        data = strategy.distribute_datasets_from_function(lambda context: batches().take(2 * (context.input_pipeline_id == 1)))
+        data = strategy.distribute_datasets_from_function(lambda context: local_data.take(2 * (context.input_pipeline_id == 1)))
     history = model.fit(data, steps_per_epoch=2, shuffle=False, verbose=0).history
     return [history["loss"], *model.get_weights()]
 
@@ -106,10 +124,6 @@ def composite():
 
 
 def stages(wrap=lambda model: model):
-    @keras.saving.register_keras_serializable()
-    def needs_a_sample(x):
-        return tf.tanh(x) + 0 * x[0]
-
     model = wrap(keras.Sequential([keras.Input((3,)), layers.Dense(2, needs_a_sample), layers.Dense(1, needs_a_sample)]))
     model.compile("sgd", "mse")
     data = batches(TOKENS.astype("float32") / 4)

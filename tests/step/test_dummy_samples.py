@@ -16,7 +16,7 @@ def test_fit_evaluate_predict_and_a_custom_step():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_data_composite_inputs_and_eager_steps():
-    assert_matches_plain_keras(dummy_programs.run, "per_rank", "composite", "eager")
+    assert_matches_plain_keras(dummy_programs.run, "per_rank", "per_rank_pairs", "composite", "eager")
 
 
 @on_ranks(Layout(2, 1, "mpi"))

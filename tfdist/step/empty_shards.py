@@ -15,8 +15,10 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.calls import current_call, mentions_replica_id
+from tfdist._compat.user_code import has_user_code
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import static_count
+from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.dummy_samples import can_copy, DummySamples, is_numeric
 from tfdist.step.analysis.tracing import Batch
 from tfdist.step.batch_division import of_replicas
@@ -31,6 +33,9 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
         return False
     if group.is_isolated:  # no other rank can send a sample in a local step, and an invented one may be invalid
         return False
+    call = current_call()
+    if call is not None and is_per_rank(call.arguments.get("x")) and has_user_code(call.model):
+        return False  # such batches are never divided, so their rows may belong together, as pairs or the nodes of a graph do
     shards = of_replicas(batch, group)
     counts = [static_count(shard) or 0 for shard in shards]
     world = group.active_world
@@ -38,7 +43,7 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     if all(counts) and sum(counts) >= world.num_replicas and not may_grow:
         return False
     # A step that finds its samples in the global batch by the replica's id would look for the dummy beyond the end.
-    return can_copy(shards[0]) and not mentions_replica_id(current_call())
+    return can_copy(shards[0]) and not mentions_replica_id(call)
 
 
 def fill_empty_shards(step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples) -> Batch:
