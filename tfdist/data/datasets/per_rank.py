@@ -115,7 +115,8 @@ def is_per_rank(data: object) -> bool:
     """Whether any input of a Keras method differs between ranks: by its `AutoShardPolicy`, or as a distributed dataset."""
     if not isinstance(data, tf.data.Dataset):
         return getattr(data, "is_per_rank", False)
-    return data.options().experimental_distribute.auto_shard_policy in (_POLICY.FILE, _POLICY.OFF)
+    with tf.init_scope():  # TensorFlow warns if options are read while tracing
+        return data.options().experimental_distribute.auto_shard_policy in (_POLICY.FILE, _POLICY.OFF)
 
 
 def check_per_rank_data(
