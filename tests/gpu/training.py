@@ -52,6 +52,12 @@ class Recorder(keras.callbacks.Callback):
         self.reads_replicas = reads_replicas
         self.replicas = []
 
+    def get_state(self):
+        return {}
+
+    def set_state(self, state):
+        pass
+
     def on_epoch_begin(self, epoch, logs=None):
         tracing.begin_epoch()
 
