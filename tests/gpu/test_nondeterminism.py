@@ -47,7 +47,7 @@ def test_random_delays_neither_deadlock_nor_change_the_result(name, layout, mode
 def train_with_own_rounding(name, layout):
     """Returns the replicas' weights after the last step and after `fit`, and what was logged."""
     tfdist = distribute(CASES[name], layout)
-    control.set_rounding(1 + this_rank())
+    control.set_rounding(1)  # each GPU derives an order of its own
     logging.basicConfig()
     observer = keras.callbacks.Callback()
     with mock.patch.object(logging.getLogger("tfdist.state.initial_values"), "info") as info:

@@ -41,7 +41,9 @@ class CustomStep(keras.Sequential):
             mask = tf.cast(y > 0, tf.float32)
             loss = tf.reduce_sum(errors * mask) / tf.reduce_sum(mask) + tf.reduce_mean(errors)
         self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights))
-        return {"loss": loss}
+        tracker = self.metrics[0]  # Keras reports it at the end of an epoch, whatever the step returns
+        tracker.update_state(loss)
+        return {"loss": tracker.result()}
 
 
 class Recorder(keras.callbacks.Callback):
