@@ -3,10 +3,10 @@
     sudo python benchmarks/advice.py                                           about 7 minutes
     sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0   the cases that the planner's constants were fitted to
 
-Two test hosts with one process each train small models by `fit`, on several networks, with each setting in turns. The command runs
-in the same job, and is told how long a step takes on a host that trains alone. Prints the error of each prediction.
-Times are medians over rounds of the mean step. Writes results/advice.json and .png, where a run replaces
-only its own cases.
+Two test hosts with one process each train small models by `fit`, on several networks, with each
+setting in turns. The command runs in the same job, and is told how long a step takes on a host that
+trains alone. Prints the error of each prediction. Times are medians over rounds of the mean step.
+Writes results/advice.json and .png, where a run replaces only its own cases.
 """
 
 import argparse
@@ -45,10 +45,14 @@ SETTINGS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compares the planner's predictions with measurements.")
+    parser = argparse.ArgumentParser(
+        description="Compares the planner's predictions with measurements."
+    )
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=["tapered", "filters"])
-    parser.add_argument("--rates", nargs="+", type=int, default=[300, 2000], help="in Mbit/s; 0 is unshaped")
+    parser.add_argument(
+        "--rates", nargs="+", type=int, default=[300, 2000], help="in Mbit/s; 0 is unshaped"
+    )
     parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
     parser.add_argument("--worker", type=pathlib.Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -59,7 +63,15 @@ def main() -> None:
     os.environ[common.SHAPES] = "[]"  # not needed, and slow to find
     with concurrent.futures.ThreadPoolExecutor() as pool, hosts.make_lab() as lab:
         request = pathlib.Path(lab.environ()["TMPDIR"]) / "request.json"
-        start = ["mpirun", *lab.mpirun_options(1), sys.executable, __file__, *sys.argv[1:], "--worker", str(request)]
+        start = [
+            "mpirun",
+            *lab.mpirun_options(1),
+            sys.executable,
+            __file__,
+            *sys.argv[1:],
+            "--worker",
+            str(request),
+        ]
         job = pool.submit(lab.run, start, 3600, hosts.environ(lab))
         while not job.done():
             time.sleep(0.1)
@@ -70,28 +82,52 @@ def main() -> None:
         job.result()
     found = json.loads((common.RESULTS / "advice.json").read_text())["found"]
     panels = {
-        name: {key: each["predicted_ms"][key] / ms for key, ms in each["measured_ms"].items()} for name, each in found.items()
+        name: {key: each["predicted_ms"][key] / ms for key, ms in each["measured_ms"].items()}
+        for name, each in found.items()
     }
-    common.draw_bars(common.RESULTS / "advice.png", "Step times of tfdist plan --advise", "predicted / measured", panels)
+    common.draw_bars(
+        common.RESULTS / "advice.png",
+        "Step times of tfdist plan --advise",
+        "predicted / measured",
+        panels,
+    )
 
 
 def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
     """Stores a case, with all that the planner's prediction depends on."""
     advice, file = printed["advice"], common.RESULTS / "advice.json"
-    predicted = {name: each for each in advice["settings"] for name in times_ms if SETTINGS[name] == each["write"]}
+    predicted = {
+        name: each
+        for each in advice["settings"]
+        for name in times_ms
+        if SETTINGS[name] == each["write"]
+    }
     measured_ms = {name: statistics.median(times_ms[name]) for name in predicted}
     first = min(predicted, key=lambda name: predicted[name]["step_s"])
-    print(f"{case}: {first} is predicted fastest, and takes {measured_ms[first] / min(measured_ms.values()):.2f} x the fastest")
+    print(
+        f"{case}: {first} is predicted fastest, and takes "
+        f"{measured_ms[first] / min(measured_ms.values()):.2f} x the fastest"
+    )
     for name, ms in measured_ms.items():
         step, low, high = (1000 * predicted[name][key] for key in ("step_s", "low_s", "high_s"))
-        print(f"    {name:13} {ms:6.1f} ms, predicted {step:6.1f} ({low:.1f} to {high:.1f}), {step / ms - 1:+.0%}", flush=True)
+        print(
+            f"    {name:13} {ms:6.1f} ms, predicted {step:6.1f} ({low:.1f} to {high:.1f}), "
+            f"{step / ms - 1:+.0%}",
+            flush=True,
+        )
     result = {"times_ms": times_ms, "measured_ms": measured_ms, "network": printed["network"]}
     result["predicted_ms"] = {name: 1000 * each["step_s"] for name, each in predicted.items()}
     result |= {key: advice[key] for key in ("advised", "job", "compressions")}
-    common.write("advice", {"found": (json.loads(file.read_text())["found"] if file.exists() else {}) | {case: result}})
+    common.write(
+        "advice",
+        {
+            "found": (json.loads(file.read_text())["found"] if file.exists() else {})
+            | {case: result}
+        },
+    )
 
 
-# On the hosts ---------------------------------------------------------------------------------------------------------------
+# On the hosts -------------------------------------------------------------------------------------
 
 
 def work(options: argparse.Namespace, name: str) -> None:
@@ -103,11 +139,17 @@ def work(options: argparse.Namespace, name: str) -> None:
     from tfdist.cli.app import app
     from tfdist.cli.sources import costs
 
-    costs.trace_probes = functools.cache(costs.trace_probes)  # traced once for a model, and timed anew for each network
-    (shape, filters, widths, rows), group = MODELS[name], tfdist.HierarchicalStrategy(["CPU:0"]).extended.group
+    # Traced once for a model, and timed anew for each network.
+    costs.trace_probes = functools.cache(costs.trace_probes)
+    (shape, filters, widths, rows), group = (
+        MODELS[name],
+        tfdist.HierarchicalStrategy(["CPU:0"]).extended.group,
+    )
 
     def ask(*request):
-        """Has the process outside the hosts do something, so that one job, traced once, serves all rates."""
+        """Has the process outside the hosts do something, so that one job, traced once, serves all
+        rates.
+        """
         if group.rank == 0:
             options.worker.with_suffix(".new").write_text(json.dumps(request))
             options.worker.with_suffix(".new").rename(options.worker)
@@ -117,27 +159,41 @@ def work(options: argparse.Namespace, name: str) -> None:
 
     def make(write):
         is_dgc = write == SETTINGS["dgc"]
-        strategy = tfdist.HierarchicalStrategy(["CPU:0"], **({} if is_dgc else eval(f"dict({write})", {"tfdist": tfdist})))
+        strategy = tfdist.HierarchicalStrategy(
+            ["CPU:0"], **({} if is_dgc else eval(f"dict({write})", {"tfdist": tfdist}))
+        )
         with strategy.scope():
-            layers = [keras.layers.Conv2D(size, 3, 2, "same", activation="relu") for size in filters]
-            layers += [keras.layers.Flatten(), *(keras.layers.Dense(size, "relu") for size in widths)]
+            layers = [
+                keras.layers.Conv2D(size, 3, 2, "same", activation="relu") for size in filters
+            ]
+            layers += [
+                keras.layers.Flatten(),
+                *(keras.layers.Dense(size, "relu") for size in widths),
+            ]
             model = keras.Sequential([keras.Input(shape), *layers, keras.layers.Dense(1)])
             dgc = functools.partial(tfdist.optimizers.DGC, rampup=(), flush_momentum=True)
             model.compile((dgc if is_dgc else keras.optimizers.SGD)(1e-6, momentum=0.9), "mse")
         x = np.random.default_rng(0).standard_normal((strategy.size * rows, *shape), "float32")
         # Whole rounds of a sync policy are timed, and stale gradients once their queue is full.
         skipped, timed = (1, 50) if "DiLoCo" in write else (5, 8) if "Stale" in write else (2, 8)
-        data = tf.data.Dataset.from_tensors((x, np.ones((len(x), 1), "float32"))).repeat(skipped + timed + 1)
+        data = tf.data.Dataset.from_tensors((x, np.ones((len(x), 1), "float32"))).repeat(
+            skipped + timed + 1
+        )
         return model, data, skipped
 
     def steps_ms(model, data, skipped):
         ends_s = []
-        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter()))
+        note = keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter())
+        )
         model.fit(data, verbose=0, callbacks=[note])
         return 1000 * np.diff(ends_s[skipped - 1 : -1])
 
     ask("set_rate", None)
-    alone, sides = make("communicator='local'"), {setting: make(SETTINGS[setting]) for setting in options.settings}
+    alone, sides = (
+        make("communicator='local'"),
+        {setting: make(SETTINGS[setting]) for setting in options.settings},
+    )
     file = options.worker.with_name(f"{name}.keras")
     if group.rank == 0:
         alone[0].save(file)
@@ -150,11 +206,29 @@ def work(options: argparse.Namespace, name: str) -> None:
             alone_ms.append(group.all_gather_stacked(steps_ms(*alone)))
             for setting, side in sides.items():
                 times_ms[setting].append(float(steps_ms(*side).mean()))
-        step_s, spread_s = (str(np.median(each(alone_ms, axis=(1, 2))) / 1000) for each in (np.mean, np.std))
-        about = ["--step-s", step_s, "--spread-s", spread_s, "--slots", "1", "--devices-per-host", "1", "--max-devices", "2"]
+        step_s, spread_s = (
+            str(np.median(each(alone_ms, axis=(1, 2))) / 1000) for each in (np.mean, np.std)
+        )
+        about = [
+            "--step-s",
+            step_s,
+            "--spread-s",
+            spread_s,
+            "--slots",
+            "1",
+            "--devices-per-host",
+            "1",
+            "--max-devices",
+            "2",
+        ]
         with contextlib.redirect_stdout(io.StringIO()) as output:
             app(["plan", str(file), "--advise", "--json", *about], standalone_mode=False)
-        ask("keep", f"{name}, {f'{rate} Mbit/s' if rate else 'unshaped'}", times_ms, json.loads(output.getvalue() or "{}"))
+        ask(
+            "keep",
+            f"{name}, {f'{rate} Mbit/s' if rate else 'unshaped'}",
+            times_ms,
+            json.loads(output.getvalue() or "{}"),
+        )
 
 
 if __name__ == "__main__":

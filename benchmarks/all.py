@@ -15,7 +15,10 @@ import time
 HERE = pathlib.Path(__file__).parent
 NOT_MEANT = ("all", "common", "hosts", "quick")
 STARTS = {"layerwise": ["mpirun", "-np", "2"], "step_profile": ["tfdist", "run", "-np", "2"]}
-TORCH, KERAS_2, HUB = (str(HERE.parent / folder / "bin" / "python") for folder in (".venv-peers", ".venv-addons", ".venv-hub"))
+TORCH, KERAS_2, HUB = (
+    str(HERE.parent / folder / "bin" / "python")
+    for folder in (".venv-peers", ".venv-addons", ".venv-hub")
+)
 OPTIONS = {
     "allreduce": ["--torch", TORCH],
     "fit": ["--peers", TORCH, "--keras-2", KERAS_2],

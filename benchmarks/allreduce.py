@@ -2,8 +2,8 @@
 
     sudo python benchmarks/allreduce.py --torch .venv-peers/bin/python       about 15 minutes; without --torch, PyTorch is left out
 
-ResNet-50's 161 gradients, 102.2 MB: on two processes of one test host, and on two test hosts at 1 Gbit/s with two replicas each.
-Sides:
+ResNet-50's 161 gradients, 102.2 MB: on two processes of one test host, and on two test hosts at 1
+Gbit/s with two replicas each. Sides:
 
     tfdist-mpi         one process a host with two devices; the default strategy under mpirun
     tfdist-tensorflow  the same by TF_CONFIG, with nothing but TensorFlow installed
@@ -12,9 +12,10 @@ Sides:
     multiworker        tf.distribute.MultiWorkerMirroredStrategy in a custom loop, one process a host with two devices
     ddp                PyTorch's DistributedDataParallel over Gloo, one process a replica, gradients as views of its buckets
 
-The sides take turns: each round starts each side once, and times a few steps after two that warm up. On all sides gradients are
-there at once, so that nothing but their sum is timed. PyTorch takes one thread a process, as `torchrun` gives it. Prints medians,
-bytes that leave a host, and the ratio to the wire's bound, 2 (H - 1) / H * bytes / rate. Writes results/allreduce.json and .png.
+The sides take turns: each round starts each side once, and times a few steps after two that warm
+up. On all sides gradients are there at once, so that nothing but their sum is timed. PyTorch takes
+one thread a process, as `torchrun` gives it. Prints medians, bytes that leave a host, and the ratio
+to the wire's bound, 2 (H - 1) / H * bytes / rate. Writes results/allreduce.json and .png.
 """
 
 import argparse
@@ -38,28 +39,48 @@ PLACES = {"one host": (1, None), "2 hosts, 1 Gbit/s": (2, 1000)}
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times the sum of ResNet-50's gradients.")
-    parser.add_argument("--torch", type=pathlib.Path, help="a Python with PyTorch: make .venv-peers/ready")
+    parser.add_argument(
+        "--torch", type=pathlib.Path, help="a Python with PyTorch: make .venv-peers/ready"
+    )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--one-host", nargs="+", choices=SIDES, help="only these sides, on one host; nothing is written then")
+    parser.add_argument(
+        "--one-host",
+        nargs="+",
+        choices=SIDES,
+        help="only these sides, on one host; nothing is written then",
+    )
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         work(options.worker)
         return
     if options.one_host:
-        report("one host", run_sides(__file__, options.one_host, None, options.rounds, 1, options.torch), None)
+        report(
+            "one host",
+            run_sides(__file__, options.one_host, None, options.rounds, 1, options.torch),
+            None,
+        )
         return
     sides = [side for side in SIDES if side != "ddp" or options.torch]
-    results: dict[str, dict] = {"gradient_bytes": gradient_bytes(), "bounds_s": {}, "medians_s": {}, "found": {}}
+    results: dict[str, dict] = {
+        "gradient_bytes": gradient_bytes(),
+        "bounds_s": {},
+        "medians_s": {},
+        "found": {},
+    }
     for place, (count, rate_mbit) in PLACES.items():
         found = run_sides(__file__, sides, rate_mbit, options.rounds, count, options.torch)
         if rate_mbit:
             results["bounds_s"][place] = bound_s(rate_mbit)
-        results["medians_s"][place] = {side: statistics.median(values["times_s"]) for side, values in found.items()}
+        results["medians_s"][place] = {
+            side: statistics.median(values["times_s"]) for side, values in found.items()
+        }
         results["found"][place] = found
         report(place, found, results["bounds_s"].get(place))
     path = common.write("allreduce", results)
-    common.draw_bars(path, "Sum of ResNet-50's gradients", "seconds", results["medians_s"], results["bounds_s"])
+    common.draw_bars(
+        path, "Sum of ResNet-50's gradients", "seconds", results["medians_s"], results["bounds_s"]
+    )
 
 
 def gradient_bytes() -> int:
@@ -72,16 +93,25 @@ def bound_s(rate_mbit: float) -> float:
 
 
 def run_sides(
-    script: str, sides: Sequence[str], rate_mbit: float | None, rounds: int, count: int = 2, torch: pathlib.Path | None = None
+    script: str,
+    sides: Sequence[str],
+    rate_mbit: float | None,
+    rounds: int,
+    count: int = 2,
+    torch: pathlib.Path | None = None,
 ) -> dict[str, dict[str, list[float]]]:
     """What the sides of a benchmark tell, which so many test hosts run in turns."""
-    found: dict[str, dict[str, list[float]]] = {side: {"times_s": [], "sent_bytes": []} for side in sides}
+    found: dict[str, dict[str, list[float]]] = {
+        side: {"times_s": [], "sent_bytes": []} for side in sides
+    }
     with hosts.make_lab(count, rate_mbit) as lab:
         for _ in range(rounds):
             for side in sides:
                 # Not resolved: a link into an environment is what makes it one.
                 python = str(torch.absolute()) if torch and side == "ddp" else sys.executable
-                told = common.told(lab.run(command(lab, side, script, python), 600, hosts.environ(lab)))
+                told = common.told(
+                    lab.run(command(lab, side, script, python), 600, hosts.environ(lab))
+                )
                 for name, values in told.items():
                     found[side][name] += values
     return found
@@ -91,31 +121,54 @@ def report(place: str, found: dict, least_s: float | None) -> None:
     print(place, f"(the wire's bound: {least_s:.3f} s)" if least_s else "")
     first = statistics.median(next(iter(found.values()))["times_s"])
     for side, values in found.items():
-        median_s, sent_mb = statistics.median(values["times_s"]), statistics.median(values["sent_bytes"]) / 1e6
+        median_s, sent_mb = (
+            statistics.median(values["times_s"]),
+            statistics.median(values["sent_bytes"]) / 1e6,
+        )
         bound = f", {median_s / least_s:.3f} x the bound" if least_s else ""
         compared = f"{median_s / first:5.2f} x the first{bound}, {sent_mb:.1f} MB a host"
-        print(f"  {side:18} {median_s:7.3f} s (median of {len(values['times_s'])}), {compared}", flush=True)
+        print(
+            f"  {side:18} {median_s:7.3f} s (median of {len(values['times_s'])}), {compared}",
+            flush=True,
+        )
 
 
 def command(lab: hosts.Lab, side: str, script: str, python: str = sys.executable) -> list[str]:
-    """One process a host, unless the side has none with several replicas, or the host has no other."""
+    """One process a host, unless the side has none with several replicas, or the host has no
+    other.
+    """
     per_host = REPLICAS if side in ("horovod", "ddp") or len(lab.hosts) == 1 else 1
     worker = [python, script, "--worker", side]
     if "horovod" in side:
         return ["horovodrun", *lab.horovodrun_options(per_host), *worker]
-    return ["mpirun", *lab.mpirun_options(per_host), "-x", "LAB_HOSTS", "-x", common.SHAPES, *worker]
+    return [
+        "mpirun",
+        *lab.mpirun_options(per_host),
+        "-x",
+        "LAB_HOSTS",
+        "-x",
+        common.SHAPES,
+        *worker,
+    ]
 
 
-# On the hosts ---------------------------------------------------------------------------------------------------------------
+# On the hosts -------------------------------------------------------------------------------------
 
 
 def work(side: str) -> None:
     if side == "ddp":
         time_steps(*make_ddp())
         return
-    makers = {"horovod": horovod, "multiworker": multiworker, "tfdist-tensorflow": tfdist_tensorflow}
+    makers = {
+        "horovod": horovod,
+        "multiworker": multiworker,
+        "tfdist-tensorflow": tfdist_tensorflow,
+    }
     # Horovod's own has a device a process, others have all replicas of a host.
-    make_and_time(makers.get(side, tfdist_plain), 1 if side == "horovod" or len(host_names()) == 1 else REPLICAS)
+    make_and_time(
+        makers.get(side, tfdist_plain),
+        1 if side == "horovod" or len(host_names()) == 1 else REPLICAS,
+    )
 
 
 def host_names() -> list[str]:
@@ -127,7 +180,9 @@ def make_and_time(make: Callable, devices: int = REPLICAS) -> None:
     import tensorflow as tf
 
     configurations = [tf.config.LogicalDeviceConfiguration()] * devices
-    tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], configurations)
+    tf.config.set_logical_device_configuration(
+        tf.config.list_physical_devices("CPU")[0], configurations
+    )
     time_steps(*make(tf))
 
 
@@ -137,7 +192,8 @@ def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: 
     step()  # PyTorch plans its buckets anew after the first one
     times_s, sent_bytes = [], []
     barrier()
-    # One step follows the other, as in training: after a barrier, ranks would begin at different times.
+    # One step follows the other, as in training: after a barrier, ranks would begin at different
+    # times.
     for _ in range(STEPS):
         sent, begin = hosts.sent_bytes(), time.perf_counter()
         step()
@@ -168,27 +224,45 @@ def multiworker(tf):
 
 def set_tf_config():
     """Has mpirun do what starts jobs by TF_CONFIG; returns the rank."""
-    rank, per_host = int(os.environ["OMPI_COMM_WORLD_RANK"]), int(os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"])
-    cluster = {"worker": [f"{host}:{23456 + number}" for host in host_names() for number in range(per_host)]}
-    os.environ["TF_CONFIG"] = json.dumps({"cluster": cluster, "task": {"type": "worker", "index": rank}})
+    rank, per_host = (
+        int(os.environ["OMPI_COMM_WORLD_RANK"]),
+        int(os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"]),
+    )
+    cluster = {
+        "worker": [
+            f"{host}:{23456 + number}" for host in host_names() for number in range(per_host)
+        ]
+    }
+    os.environ["TF_CONFIG"] = json.dumps(
+        {"cluster": cluster, "task": {"type": "worker", "index": rank}}
+    )
     return rank
 
 
 def replicated_barrier(tf, strategy):
-    return tf.function(lambda: strategy.run(lambda: tf.distribute.get_replica_context().all_reduce("SUM", tf.zeros([1]))))
+    return tf.function(
+        lambda: strategy.run(
+            lambda: tf.distribute.get_replica_context().all_reduce("SUM", tf.zeros([1]))
+        )
+    )
 
 
 def replicated_step(tf, strategy):
     """A step in which each replica has gradients of its own, and sums them as an optimizer does.
 
-    Like a training step it gives Python one number, which needs all sums: to hand over 322 tensors takes several milliseconds.
+    Like a training step it gives Python one number, which needs all sums: to hand over 322 tensors
+    takes several milliseconds.
     """
     with strategy.scope():
-        gradients = [tf.Variable(tf.random.stateless_normal(shape, (1, 2))) for shape in common.resnet50_shapes()]
+        gradients = [
+            tf.Variable(tf.random.stateless_normal(shape, (1, 2)))
+            for shape in common.resnet50_shapes()
+        ]
 
     def replica():
         values = [gradient.read_value() for gradient in gradients]
-        if hasattr(strategy, "topology"):  # ours knows by the variables that these are gradients, which it may compress
+        # Ours knows by the variables that these are gradients, which it may compress.
+        if hasattr(strategy, "topology"):
             from tfdist.integration.optimizers.reduction import all_reduce_gradients
 
             return use(tf, all_reduce_gradients(values, gradients))
@@ -206,11 +280,20 @@ def horovod(tf):
     import horovod.tensorflow as hvd
 
     hvd.init()
-    gradients = [tf.Variable(tf.random.stateless_normal(shape, (1, 2)), trainable=False) for shape in common.resnet50_shapes()]
+    gradients = [
+        tf.Variable(tf.random.stateless_normal(shape, (1, 2)), trainable=False)
+        for shape in common.resnet50_shapes()
+    ]
 
     @tf.function
     def traced():
-        return use(tf, [hvd.allreduce(g.read_value(), op=hvd.Sum, name=f"gradient.{i}") for i, g in enumerate(gradients)])
+        return use(
+            tf,
+            [
+                hvd.allreduce(g.read_value(), op=hvd.Sum, name=f"gradient.{i}")
+                for i, g in enumerate(gradients)
+            ],
+        )
 
     return traced, lambda: hvd.allreduce(tf.zeros([1]), name="barrier").numpy(), hvd.rank()
 
@@ -221,7 +304,9 @@ def make_ddp():
     rank, size = (int(os.environ[f"OMPI_COMM_WORLD_{name}"]) for name in ("RANK", "SIZE"))
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     torch.set_num_threads(1)
-    torch.distributed.init_process_group("gloo", init_method=f"tcp://{host_names()[0]}:23457", rank=rank, world_size=size)
+    torch.distributed.init_process_group(
+        "gloo", init_method=f"tcp://{host_names()[0]}:23457", rank=rank, world_size=size
+    )
     gradients = [torch.randn(shape) for shape in common.resnet50_shapes()]
 
     class Given(torch.autograd.Function):
@@ -233,12 +318,15 @@ def make_ddp():
 
         @staticmethod
         def backward(context, gradient):
-            return tuple(each.detach() for each in gradients)  # else PyTorch copies them once more, since Python holds them
+            # Else PyTorch copies them once more, since Python holds them.
+            return tuple(each.detach() for each in gradients)
 
     class Model(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.weights = torch.nn.ParameterList([torch.nn.Parameter(torch.zeros_like(each)) for each in gradients])
+            self.weights = torch.nn.ParameterList(
+                [torch.nn.Parameter(torch.zeros_like(each)) for each in gradients]
+            )
 
         def forward(self):
             return Given.apply(*self.weights)

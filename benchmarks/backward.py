@@ -1,11 +1,14 @@
-"""Do gradients come in reverse layer order, and would buckets planned from a measured backward pass end sooner?
+"""Do gradients come in reverse layer order, and would buckets planned from a measured backward pass
+end sooner?
 
     python benchmarks/backward.py
 
-For networks of `keras.applications`, the backward pass is run on this machine, and the time noted at which each gradient is there.
-Then a sum is simulated, on a wire that takes as long for all gradients as the backward pass: where every delay of a bucket shows.
-Printed is when it ends, with the strategy's buckets and with the best that were found from the measurement: all gradients in the
-order in which they came, and the threshold that suits this network. Writes benchmarks/results/backward.json and .png.
+For networks of `keras.applications`, the backward pass is run on this machine, and the time noted
+at which each gradient is there. Then a sum is simulated, on a wire that takes as long for all
+gradients as the backward pass: where every delay of a bucket shows. Printed is when it ends, with
+the strategy's buckets and with the best that were found from the measurement: all gradients in the
+order in which they came, and the threshold that suits this network. Writes
+benchmarks/results/backward.json and .png.
 """
 
 import argparse
@@ -25,18 +28,33 @@ BUCKET_COST = 0.002
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compares the buckets' order and sizes with a measured backward pass.")
+    parser = argparse.ArgumentParser(
+        description="Compares the buckets' order and sizes with a measured backward pass."
+    )
     parser.add_argument("--networks", nargs="*", default=NETWORKS)
     found = {name: compare(name) for name in parser.parse_args().networks}
     for name, each in found.items():
-        print(f"{name:16} order {each['order']:.3f}, ends at {each['planned']:.3f}, from the measurement {each['measured']:.3f}")
+        print(
+            f"{name:16} order {each['order']:.3f}, ends at {each['planned']:.3f}, from the "
+            f"measurement {each['measured']:.3f}"
+        )
     path = common.write("backward", {"networks": found})
-    panels = {name: {"as planned": each["planned"], "measured": each["measured"]} for name, each in found.items()}
-    common.draw_bars(path, "The end of the sum, if it takes as long as the backward pass", "backward passes", panels)
+    panels = {
+        name: {"as planned": each["planned"], "measured": each["measured"]}
+        for name, each in found.items()
+    }
+    common.draw_bars(
+        path,
+        "The end of the sum, if it takes as long as the backward pass",
+        "backward passes",
+        panels,
+    )
 
 
 def compare(network: str) -> dict[str, float]:
-    """How alike the two orders are, 1 for equal, and when the sum ends with each plan, in backward passes."""
+    """How alike the two orders are, 1 for equal, and when the sum ends with each plan, in backward
+    passes.
+    """
     sizes_bytes, came = measure(network)
     dtypes = ["float32"] * len(came)
     by_time = np.argsort(-came, kind="stable")  # the last one first, as layers are
@@ -79,14 +97,19 @@ def measure(network: str) -> tuple[list[int], np.ndarray]:
         firsts = [tf.reshape(gradient, [-1])[0] for gradient in gradients]
         notes = [functools.partial(note, index) for index in range(len(firsts))]
         # Stateful functions would be called in the order in which they are written.
-        return [tf.numpy_function(note, [first], tf.float32, stateful=False) for note, first in zip(notes, firsts, strict=True)]
+        return [
+            tf.numpy_function(note, [first], tf.float32, stateful=False)
+            for note, first in zip(notes, firsts, strict=True)
+        ]
 
     images = tf.random.normal((ROWS, *model.input_shape[1:]))
     passes = []
     for _ in range(STEPS + 1):
         step(images)
         passes.append((came_s - came_s.min()) / np.ptp(came_s))
-    return [4 * int(np.prod(variable.shape)) for variable in variables], np.median(passes[1:], axis=0)
+    return [4 * int(np.prod(variable.shape)) for variable in variables], np.median(
+        passes[1:], axis=0
+    )
 
 
 if __name__ == "__main__":

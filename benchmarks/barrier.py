@@ -2,8 +2,9 @@
 
     python benchmarks/barrier.py                       about a minute
 
-Idle local processes all-reduce the barrier's 12 integers over TCP. Prints the rounds and bytes of the busiest rank, and the time,
-which is bound by the CPU if ranks outnumber cores. Writes benchmarks/results/barrier.json and .png.
+Idle local processes all-reduce the barrier's 12 integers over TCP. Prints the rounds and bytes of
+the busiest rank, and the time, which is bound by the CPU if ranks outnumber cores. Writes
+benchmarks/results/barrier.json and .png.
 """
 
 import argparse
@@ -57,7 +58,9 @@ def main() -> None:
         addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
         context = multiprocessing.get_context("fork")
         results = context.SimpleQueue()
-        processes = [context.Process(target=barrier, args=(rank, addresses, results)) for rank in range(size)]
+        processes = [
+            context.Process(target=barrier, args=(rank, addresses, results)) for rank in range(size)
+        ]
         for process in processes:
             process.start()
         counted = [results.get() for _ in processes]
@@ -65,14 +68,21 @@ def main() -> None:
             process.join()
         rounds, sent_bytes, median_s = map(max, zip(*counted, strict=True))
         found[size] = {"rounds": rounds, "sent_bytes": sent_bytes, "ms": 1000 * median_s}
-        print(f"{size:3} ranks: rounds {rounds}, {sent_bytes:.0f} bytes a rank, {1000 * median_s:.2f} ms", flush=True)
+        print(
+            f"{size:3} ranks: rounds {rounds}, {sent_bytes:.0f} bytes a rank, "
+            f"{1000 * median_s:.2f} ms",
+            flush=True,
+        )
     path = common.write("barrier", {str(size): counts for size, counts in found.items()})
     panels = {"rounds": "rounds", "bytes of a rank": "sent_bytes"}
     common.draw_bars(
         path,
         "The step barrier",
         "",
-        {title: {f"{size} ranks": found[size][key] for size in found} for title, key in panels.items()},
+        {
+            title: {f"{size} ranks": found[size][key] for size in found}
+            for title, key in panels.items()
+        },
     )
 
 

@@ -2,9 +2,10 @@
 
     python benchmarks/callbacks_cost.py
 
-Times epochs of `fit` of a small convolutional network with every callback of the package and with none, alternating in one run, and
-prints the median of the ratios of neighbours. Writes benchmarks/results/callbacks_cost.json and .png.
-`NoiseScaleMonitor` needs two replicas, and is left out; `CheckpointAndResume` writes after each epoch.
+Times epochs of `fit` of a small convolutional network with every callback of the package and with
+none, alternating in one run, and prints the median of the ratios of neighbours. Writes
+benchmarks/results/callbacks_cost.json and .png. `NoiseScaleMonitor` needs two replicas, and is left
+out; `CheckpointAndResume` writes after each epoch.
 """
 
 import pathlib
@@ -32,21 +33,45 @@ def main() -> None:
     models = {side: build_model(strategy) for side in sides}
     # Gradients that vanish would have denormal numbers in them, which are slow.
     rng = np.random.default_rng(0)
-    x, y = (rng.normal(size=(STEPS * BATCH, *shape)).astype("float32") for shape in ((PIXELS, PIXELS, 1), (1,)))
+    x, y = (
+        rng.normal(size=(STEPS * BATCH, *shape)).astype("float32")
+        for shape in ((PIXELS, PIXELS, 1), (1,))
+    )
     step_ms: dict[str, list[float]] = {side: [] for side in sides}
     for repeat in range(REPEATS + 1):
         for side in sorted(sides, reverse=bool(repeat % 2)):
             timer = EpochTimer()
             callbacks_of_side = [*sides[side](), timer]
-            models[side].fit(x, y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=callbacks_of_side)
+            models[side].fit(
+                x,
+                y,
+                batch_size=BATCH,
+                epochs=2,
+                shuffle=False,
+                verbose=0,
+                callbacks=callbacks_of_side,
+            )
             if repeat:
                 step_ms[side].append(1000 * timer.times_s[-1] / STEPS)
     medians_ms = {side: statistics.median(times) for side, times in step_ms.items()}
-    # The speed of a shared machine changes from minute to minute: each epoch is compared with the one beside it.
-    ratio = statistics.median(mine / other for mine, other in zip(step_ms["callbacks"], step_ms["none"], strict=True))
-    print(f"median step: callbacks {medians_ms['callbacks']:.3f} ms, none {medians_ms['none']:.3f} ms, ratio {ratio:.3f}")
-    path = common.write("callbacks_cost", {"step_ms": step_ms, "medians_ms": medians_ms, "ratio": ratio})
-    common.draw_bars(path, f"All callbacks: ratio {ratio:.3f}", "median step, ms", {"one process, one device": medians_ms})
+    # The speed of a shared machine changes from minute to minute: each epoch is compared with the
+    # one beside it.
+    ratio = statistics.median(
+        mine / other for mine, other in zip(step_ms["callbacks"], step_ms["none"], strict=True)
+    )
+    print(
+        f"median step: callbacks {medians_ms['callbacks']:.3f} ms, none {medians_ms['none']:.3f} "
+        f"ms, ratio {ratio:.3f}"
+    )
+    path = common.write(
+        "callbacks_cost", {"step_ms": step_ms, "medians_ms": medians_ms, "ratio": ratio}
+    )
+    common.draw_bars(
+        path,
+        f"All callbacks: ratio {ratio:.3f}",
+        "median step, ms",
+        {"one process, one device": medians_ms},
+    )
 
 
 class EpochTimer(keras.callbacks.Callback):

@@ -4,9 +4,9 @@
     python benchmarks/checkpoint.py cost      one process trains Dense layers with Adam, and saves to the temporary folder
     python benchmarks/checkpoint.py faults    SIGKILL, a simulated full disk and a failing bucket; needs s3fs and moto
 
-`pause_s` is the time in the callback. `with_next_step_s` adds what the next step takes longer than usual, and `lost_s` what all
-steps do until the commit: on CPUs, the writer shares their cores. Times are medians. Memory is the largest rise of the peak
-resident size, as a multiple of the state.
+`pause_s` is the time in the callback. `with_next_step_s` adds what the next step takes longer than
+usual, and `lost_s` what all steps do until the commit: on CPUs, the writer shares their cores.
+Times are medians. Memory is the largest rise of the peak resident size, as a multiple of the state.
 """
 
 import contextlib
@@ -38,7 +38,9 @@ def main() -> None:
         common.RESULTS / "checkpoint.json",
     )
     before = json.loads(path.read_text()) if path.exists() else {}
-    results = {name: before[name] for name in parts if name in before} | {name: parts[name]() for name in sys.argv[1:] or parts}
+    results = {name: before[name] for name in parts if name in before} | {
+        name: parts[name]() for name in sys.argv[1:] or parts
+    }
     print(json.dumps(results, indent=1))
     common.write("checkpoint", results)
 
@@ -52,12 +54,17 @@ def survive_faults() -> dict:
             "full disk": faults.fill_disk(f"{folder}/full", MOMENTS),
             "failing bucket": faults.fail_bucket(outages, "s3://runs/failing", MOMENTS),
         }
-    return {name: {"survived": MOMENTS, "interrupted_saves": count} for name, count in interrupted.items()}
+    return {
+        name: {"survived": MOMENTS, "interrupted_saves": count}
+        for name, count in interrupted.items()
+    }
 
 
 def peak_bytes() -> int:
     """The largest resident size since the last call."""
-    peak = int(re.search(r"VmHWM:\s+(\d+)", pathlib.Path("/proc/self/status").read_text())[1]) * 1024
+    peak = (
+        int(re.search(r"VmHWM:\s+(\d+)", pathlib.Path("/proc/self/status").read_text())[1]) * 1024
+    )
     pathlib.Path("/proc/self/clear_refs").write_text("5")
     return peak
 
@@ -69,14 +76,20 @@ def cost(layers: int) -> dict:
     from tfdist.callbacks import CheckpointAndResume
 
     with tfdist.HierarchicalStrategy().scope():
-        model = keras.Sequential([keras.Input((WIDTH,)), *(keras.layers.Dense(WIDTH, "tanh") for _ in range(layers))])
+        model = keras.Sequential(
+            [keras.Input((WIDTH,)), *(keras.layers.Dense(WIDTH, "tanh") for _ in range(layers))]
+        )
         model.compile(keras.optimizers.Adam(1e-5), "mse")
-    size, x = 12 * model.count_params(), np.random.default_rng(0).normal(size=(1000, WIDTH)).astype("float32")
+    size, x = (
+        12 * model.count_params(),
+        np.random.default_rng(0).normal(size=(1000, WIDTH)).astype("float32"),
+    )
     plain, saves, resumed = (
         [],
         [],
         {},
-    )  # steps as (seconds in the callback, seconds in all, peak bytes); for a save, until its commit
+        # Steps as (seconds in the callback, seconds in all, peak bytes); for a save, until its commit.
+    )
 
     class Saving(CheckpointAndResume):
         """Alternates between steps without a write and a save."""
@@ -88,7 +101,10 @@ def cost(layers: int) -> dict:
                 raise InterruptedError
             if is_due:
                 saves.append([])
-            self.steps, self.every_steps = saves[-1] if is_due or is_writing else plain, 1 if is_due else None
+            self.steps, self.every_steps = (
+                saves[-1] if is_due or is_writing else plain,
+                1 if is_due else None,
+            )
             peak_bytes()
             self.start_s = time.perf_counter()
             super().on_train_batch_begin(batch, logs)
@@ -99,14 +115,18 @@ def cost(layers: int) -> dict:
 
     class Resuming(CheckpointAndResume):
         def on_train_begin(self, logs=None):
-            ctypes.CDLL(None).malloc_trim(0)  # or memory that training has freed would hide what is used
+            # Or memory that training has freed would hide what is used.
+            ctypes.CDLL(None).malloc_trim(0)
             peak_bytes()
             self.before, self.start_s = peak_bytes(), time.perf_counter()
             super().on_train_begin(logs)
 
         def on_train_batch_begin(self, batch, logs=None):
             super().on_train_batch_begin(batch, logs)
-            resumed.update(resume_s=time.perf_counter() - self.start_s, resume_memory=(peak_bytes() - self.before) / size)
+            resumed.update(
+                resume_s=time.perf_counter() - self.start_s,
+                resume_memory=(peak_bytes() - self.before) / size,
+            )
             raise InterruptedError
 
     with tempfile.TemporaryDirectory() as folder:
@@ -122,7 +142,11 @@ def cost(layers: int) -> dict:
         "with_next_step_s": statistics.median(steps[0][1] - step_s for steps in saves),
         "lost_s": statistics.median(sum(step[1] - step_s for step in steps) for steps in saves),
         "commit_s": statistics.median(sum(step[1] for step in steps) for steps in saves),
-        "save_memory": (max(step[2] for steps in saves for step in steps) - min(usual_bytes, plain[2 * PLAIN_STEPS - 1][2])) / size,
+        "save_memory": (
+            max(step[2] for steps in saves for step in steps)
+            - min(usual_bytes, plain[2 * PLAIN_STEPS - 1][2])
+        )
+        / size,
     }
     return {name: round(float(value), 3) for name, value in (found | resumed).items()}
 

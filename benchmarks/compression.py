@@ -3,9 +3,10 @@
     sudo python benchmarks/compression.py               # about 10 minutes
     sudo python benchmarks/compression.py --rounds 1
 
-Two test hosts on this machine (network namespaces, tests/netlab.py) at 100 Mbit/s, two replicas each, ResNet-50's 161 gradients,
-102.2 MB, over MPI. A step is their sum, and with DGC at 99.9 % the update of the weights too. The sides take turns. Prints medians
-and bytes that leave a host. Writes results/compression.json and .png.
+Two test hosts on this machine (network namespaces, tests/netlab.py) at 100 Mbit/s, two replicas
+each, ResNet-50's 161 gradients, 102.2 MB, over MPI. A step is their sum, and with DGC at 99.9 % the
+update of the weights too. The sides take turns. Prints medians and bytes that leave a host. Writes
+results/compression.json and .png.
 """
 
 import argparse
@@ -19,12 +20,18 @@ RATE_MBIT = 100
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Times each kind of compression between two test hosts.")
+    parser = argparse.ArgumentParser(
+        description="Times each kind of compression between two test hosts."
+    )
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
-        allreduce.make_and_time(make_dgc if options.worker == "dgc" else lambda tf: allreduce.tfdist_plain(tf, options.worker))
+        allreduce.make_and_time(
+            make_dgc
+            if options.worker == "dgc"
+            else lambda tf: allreduce.tfdist_plain(tf, options.worker)
+        )
         return
     found = allreduce.run_sides(__file__, SIDES, RATE_MBIT, options.rounds)
     medians_s = {side: statistics.median(values["times_s"]) for side, values in found.items()}
@@ -45,15 +52,24 @@ def make_dgc(tf):
     strategy = tfdist.HierarchicalStrategy()
     shapes = common.resnet50_shapes()
     with strategy.scope():
-        gradients = [tf.Variable(tf.random.stateless_normal(shape, (1, 2)), trainable=False) for shape in shapes]
+        gradients = [
+            tf.Variable(tf.random.stateless_normal(shape, (1, 2)), trainable=False)
+            for shape in shapes
+        ]
         weights = [tf.Variable(tf.zeros(shape)) for shape in shapes]
         optimizer = tfdist.optimizers.DGC(0.001, rampup=())
         optimizer.build(weights)
 
     def replica():
-        optimizer.apply_gradients([(g.read_value(), w) for g, w in zip(gradients, weights, strict=True)])
+        optimizer.apply_gradients(
+            [(g.read_value(), w) for g, w in zip(gradients, weights, strict=True)]
+        )
 
-    return tf.function(lambda: strategy.run(replica)), allreduce.replicated_barrier(tf, strategy), strategy.rank
+    return (
+        tf.function(lambda: strategy.run(replica)),
+        allreduce.replicated_barrier(tf, strategy),
+        strategy.rank,
+    )
 
 
 if __name__ == "__main__":

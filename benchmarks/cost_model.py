@@ -2,8 +2,9 @@
 
     sudo python benchmarks/cost_model.py
 
-Two test hosts with two processes each, at 1 Gbit/s. The constants are measured as `tfdist plan` and algorithm="auto" do; then
-each plan is timed at 1, 10 and 100 MB. Prints predicted over measured. Writes results/cost_model.json and .png.
+Two test hosts with two processes each, at 1 Gbit/s. The constants are measured as `tfdist plan` and
+algorithm="auto" do; then each plan is timed at 1, 10 and 100 MB. Prints predicted over measured.
+Writes results/cost_model.json and .png.
 """
 
 import argparse
@@ -20,7 +21,9 @@ RATE_MBIT = 1000
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compares predicted and measured times of plans between two test hosts.")
+    parser = argparse.ArgumentParser(
+        description="Compares predicted and measured times of plans between two test hosts."
+    )
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()
@@ -31,8 +34,9 @@ def main() -> None:
     for row in results["rows"]:
         row["ratio"] = row["predicted_s"] / row["measured_s"]
         print(
-            f"{row['size_bytes'] / 1e6:5g} MB  {row['algorithm']:20} predicted {1000 * row['predicted_s']:8.2f} ms, "
-            f"measured {1000 * row['measured_s']:8.2f} ms, ratio {row['ratio']:.3f}"
+            f"{row['size_bytes'] / 1e6:5g} MB  {row['algorithm']:20} predicted "
+            f"{1000 * row['predicted_s']:8.2f} ms, measured {1000 * row['measured_s']:8.2f} ms, "
+            f"ratio {row['ratio']:.3f}"
         )
     plot(results, common.write("cost_model", results, threads="one a process"))
 
@@ -58,8 +62,17 @@ def work(rounds: int) -> None:
                 begin = time.perf_counter()
                 runner.run(steps, array)
                 times_s.append(time.perf_counter() - begin)
-            measured_s = float(control.all_gather_array(np.array([statistics.median(times_s)])).max())
-            rows.append({"size_bytes": size_bytes, "algorithm": name, "predicted_s": predicted_s, "measured_s": measured_s})
+            measured_s = float(
+                control.all_gather_array(np.array([statistics.median(times_s)])).max()
+            )
+            rows.append(
+                {
+                    "size_bytes": size_bytes,
+                    "algorithm": name,
+                    "predicted_s": predicted_s,
+                    "measured_s": measured_s,
+                }
+            )
     if control.rank == 0:
         common.tell({"network": network.to_dict(), "rows": rows})
 
@@ -73,10 +86,22 @@ def plot(results: dict, path: pathlib.Path) -> None:
     figure, panel = plt.subplots(figsize=(5, 4.5), layout="constrained")
     for name in dict.fromkeys(row["algorithm"] for row in results["rows"]):
         rows = [row for row in results["rows"] if row["algorithm"] == name]
-        panel.loglog([row["measured_s"] for row in rows], [row["predicted_s"] for row in rows], "o", label=name, alpha=0.7)
+        panel.loglog(
+            [row["measured_s"] for row in rows],
+            [row["predicted_s"] for row in rows],
+            "o",
+            label=name,
+            alpha=0.7,
+        )
     ends = [0.005, 2]
     panel.loglog(ends, ends, color="black", linewidth=0.8)
-    panel.fill_between(ends, [0.8 * end for end in ends], [1.2 * end for end in ends], alpha=0.2, label="within 20 %")
+    panel.fill_between(
+        ends,
+        [0.8 * end for end in ends],
+        [1.2 * end for end in ends],
+        alpha=0.2,
+        label="within 20 %",
+    )
     panel.set(xlabel="measured, s", ylabel="predicted, s", title="2 hosts x 2 processes, 1 Gbit/s")
     panel.legend()
     figure.savefig(path, dpi=120)

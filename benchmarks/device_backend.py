@@ -2,9 +2,10 @@
 
     python benchmarks/device_backend.py
 
-Both run the same custom training loop, since Keras 3's `fit` raises under TensorFlow's strategy, on 2 processes with one CPU device
-each, and all-reduce by TensorFlow's ring. That strategy runs with its default packing, and with packs of 1 MiB.
-The sides alternate. Writes benchmarks/results/device_backend.json and .png.
+Both run the same custom training loop, since Keras 3's `fit` raises under TensorFlow's strategy, on
+2 processes with one CPU device each, and all-reduce by TensorFlow's ring. That strategy runs with
+its default packing, and with packs of 1 MiB. The sides alternate. Writes
+benchmarks/results/device_backend.json and .png.
 """
 
 import os
@@ -27,25 +28,37 @@ def main() -> None:
     sides, results, medians = {**jobs, PACKED: jobs[THEIRS]}, {}, {}
     for model in MODELS:
         turns = [sorted(sides, reverse=bool(turn % 2)) for turn in range(1 + ROUNDS)]
-        _, *rounds = ({side: step_ms(sides[side], model, side) for side in turn} for turn in turns)  # the first traces
+        # The first traces.
+        _, *rounds = ({side: step_ms(sides[side], model, side) for side in turn} for turn in turns)
         medians[model] = {side: statistics.median(each[side] for each in rounds) for side in sides}
-        ratios = {side: sorted(each[side] / each[OURS] for each in rounds) for side in (THEIRS, PACKED)}
+        ratios = {
+            side: sorted(each[side] / each[OURS] for each in rounds) for side in (THEIRS, PACKED)
+        }
         results[model] = {"step_ms": rounds, "speedups": ratios}
         for side, found in ratios.items():
             speedup = f"{statistics.median(found):.2f} x ({found[0]:.2f} to {found[-1]:.2f})"
-            print(f"{model}: {medians[model][OURS]:.1f} ms a step, {speedup} the throughput of {side}")
+            print(
+                f"{model}: {medians[model][OURS]:.1f} ms a step, {speedup} the throughput of {side}"
+            )
     processes = [*jobs[OURS], *jobs[THEIRS]]
     for process in processes:
         process.stdin.close()
     for process in processes:
         process.wait()
-    common.draw_bars(common.write("device_backend", results), "TensorFlow's ring, 2 processes", "ms a step", medians)
+    common.draw_bars(
+        common.write("device_backend", results),
+        "TensorFlow's ring, 2 processes",
+        "ms a step",
+        medians,
+    )
 
 
 def step_ms(ranks: list[subprocess.Popen], model: str, side: str) -> float:
     for process in ranks:
         print(f"{model};{side}", file=process.stdin, flush=True)
-    return max(common.told(next(line for line in process.stdout if "RESULT " in line)) for process in ranks)
+    return max(
+        common.told(next(line for line in process.stdout if "RESULT " in line)) for process in ranks
+    )
 
 
 def build(strategy: object, depth: int, width: int, pack_bytes: int) -> Callable[[], None]:
@@ -54,14 +67,21 @@ def build(strategy: object, depth: int, width: int, pack_bytes: int) -> Callable
     ring = tf.distribute.experimental.CommunicationImplementation.RING
     options = tf.distribute.experimental.CommunicationOptions(pack_bytes, implementation=ring)
     with strategy.scope():
-        kernels = [tf.Variable(tf.random.stateless_normal([width, width], [i, 0], stddev=width**-0.5)) for i in range(depth)]
+        kernels = [
+            tf.Variable(tf.random.stateless_normal([width, width], [i, 0], stddev=width**-0.5))
+            for i in range(depth)
+        ]
         biases = [tf.Variable(tf.zeros([width])) for _ in range(depth)]
     variables = [variable for pair in zip(kernels, biases, strict=True) for variable in pair]
 
     def apply(strategy: tf.distribute.Strategy, gradients: list[tf.Tensor]) -> None:
-        totals = strategy.extended.batch_reduce_to("SUM", list(zip(gradients, variables, strict=True)), options)
+        totals = strategy.extended.batch_reduce_to(
+            "SUM", list(zip(gradients, variables, strict=True)), options
+        )
         for variable, total in zip(variables, totals, strict=True):
-            strategy.extended.update(variable, lambda copy, total: copy.assign_sub(0.01 * total), (total,))
+            strategy.extended.update(
+                variable, lambda copy, total: copy.assign_sub(0.01 * total), (total,)
+            )
 
     def step(x: tf.Tensor) -> None:
         with tf.GradientTape() as tape:
@@ -71,7 +91,10 @@ def build(strategy: object, depth: int, width: int, pack_bytes: int) -> Callable
             loss = tf.reduce_sum(tf.reduce_mean(tf.square(h - x), 1)) / BATCH
         tf.distribute.get_replica_context().merge_call(apply, (tape.gradient(loss, variables),))
 
-    x, traced = tf.random.normal([BATCH // 2, width]), tf.function(lambda x: strategy.run(step, (x,)), autograph=False)
+    x, traced = (
+        tf.random.normal([BATCH // 2, width]),
+        tf.function(lambda x: strategy.run(step, (x,)), autograph=False),
+    )
     return lambda: traced(x)
 
 

@@ -2,8 +2,9 @@
 
     python benchmarks/devices.py                about half a minute
 
-ResNet-50's 161 gradients, 102.2 MB, on two devices: HierarchicalStrategy, MirroredStrategy's default, and MirroredStrategy with
-ReductionToOneDevice take turns. Prints medians and ratios. Writes results/devices.json and .png.
+ResNet-50's 161 gradients, 102.2 MB, on two devices: HierarchicalStrategy, MirroredStrategy's
+default, and MirroredStrategy with ReductionToOneDevice take turns. Prints medians and ratios.
+Writes results/devices.json and .png.
 """
 
 import statistics
@@ -21,12 +22,16 @@ def main() -> None:
     import tfdist
 
     configurations = [tf.config.LogicalDeviceConfiguration()] * 2
-    tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], configurations)
+    tf.config.set_logical_device_configuration(
+        tf.config.list_physical_devices("CPU")[0], configurations
+    )
     names = ["CPU:0", "CPU:1"]
     strategies = {
         "HierarchicalStrategy": tfdist.HierarchicalStrategy(),
         "MirroredStrategy": tf.distribute.MirroredStrategy(names),
-        "ReductionToOneDevice": tf.distribute.MirroredStrategy(names, tf.distribute.ReductionToOneDevice()),
+        "ReductionToOneDevice": tf.distribute.MirroredStrategy(
+            names, tf.distribute.ReductionToOneDevice()
+        ),
     }
     steps = {name: allreduce.replicated_step(tf, strategy) for name, strategy in strategies.items()}
     times_s: dict[str, list[float]] = {name: [] for name in steps}
@@ -39,10 +44,13 @@ def main() -> None:
     medians_ms = {name: 1000 * statistics.median(times) for name, times in times_s.items()}
     for name, median_ms in medians_ms.items():
         print(
-            f"{name:24} {median_ms:7.1f} ms (median of {STEPS}), {median_ms / medians_ms['HierarchicalStrategy']:5.2f} x the first"
+            f"{name:24} {median_ms:7.1f} ms (median of {STEPS}), "
+            f"{median_ms / medians_ms['HierarchicalStrategy']:5.2f} x the first"
         )
     path = common.write("devices", {"medians_ms": medians_ms, "times_s": times_s})
-    common.draw_bars(path, "Sum of ResNet-50's gradients", "ms", {"two devices of a process": medians_ms})
+    common.draw_bars(
+        path, "Sum of ResNet-50's gradients", "ms", {"two devices of a process": medians_ms}
+    )
 
 
 if __name__ == "__main__":

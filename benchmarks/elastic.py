@@ -3,12 +3,14 @@
     python benchmarks/elastic.py                       about 6 minutes
     python benchmarks/elastic.py --repeats 1           to see that it works
 
-Three ranks train a model of 102 MB. One is killed by SIGKILL in each of six places of a step; another comes, and joins. Told are
-the seconds from the kill to the next step that is finished, the part of them until the others have noticed, and how long they wait
-for the one that joins, less a step. In the end the weights are compared with those of a run that was left alone.
+Three ranks train a model of 102 MB. One is killed by SIGKILL in each of six places of a step;
+another comes, and joins. Told are the seconds from the kill to the next step that is finished, the
+part of them until the others have noticed, and how long they wait for the one that joins, less a
+step. In the end the weights are compared with those of a run that was left alone.
 
-What it costs when nothing fails: two ranks with elastic=True and two without take turns, an epoch each, by Adam and by SGD with
-momentum. The old values of variables are held until a step is over: SGD with momentum needs new memory for them, Adam does not.
+What it costs when nothing fails: two ranks with elastic=True and two without take turns, an epoch
+each, by Adam and by SGD with momentum. The old values of variables are held until a step is over:
+SGD with momentum needs new memory for them, Adam does not.
 
 Writes benchmarks/results/elastic.json and .png.
 """
@@ -57,7 +59,10 @@ def measure(options: argparse.Namespace) -> None:
         folder = pathlib.Path(name)
         events = disturb(folder)
         difference = compare_with_one_process(folder)
-    medians = {name: {kind: statistics.median(times) for kind, times in found.items()} for name, found in costs.items()}
+    medians = {
+        name: {kind: statistics.median(times) for kind, times in found.items()}
+        for name, found in costs.items()
+    }
     results = {"events": events, "weights": difference, "step_s": medians, "steps_s": costs}
     results["cost"] = {name: found["elastic"] / found["plain"] for name, found in medians.items()}
     report(results)
@@ -76,7 +81,9 @@ def report(results: dict) -> None:
         print(f"{each['place']:16}{times}")
     print(f"\nweights differ from one process's by {results['weights']:.1e}")
     for name, cost in results["cost"].items():
-        print(f"{name}: a step when nothing fails takes {cost:.3f} x as long as without elastic=True")
+        print(
+            f"{name}: a step when nothing fails takes {cost:.3f} x as long as without elastic=True"
+        )
 
 
 def make_model(look=lambda: None):
@@ -102,13 +109,16 @@ def use_one_thread() -> None:
     tf.config.threading.set_inter_op_parallelism_threads(2)
 
 
-# The cost when nothing fails ------------------------------------------------------------------------------------------------
+# The cost when nothing fails ----------------------------------------------------------------------
 
 
 def time_epochs(optimizer: str, options: argparse.Namespace) -> dict[str, list[float]]:
     """Seconds a step, of epochs in turns; the first, in which much is traced, is left out."""
     arguments = ("--optimizer", optimizer, "--repeats", str(options.repeats))
-    jobs = {kind: common.start_ranks(2, __file__, "--worker", kind, *arguments) for kind in ("elastic", "plain")}
+    jobs = {
+        kind: common.start_ranks(2, __file__, "--worker", kind, *arguments)
+        for kind in ("elastic", "plain")
+    }
     found: dict[str, list[float]] = {kind: [] for kind in jobs}
     try:
         for repeat in range(options.repeats + 1):
@@ -142,12 +152,17 @@ def take_turns(options: argparse.Namespace) -> None:
     use_one_thread()
     tfdist.distribute(elastic=options.worker == "elastic")
     model, x, y = make_model()
-    optimizers = {"Adam": keras.optimizers.Adam(1e-4), "SGD": keras.optimizers.SGD(0.001, momentum=0.9)}
-    model.compile(optimizers[options.optimizer], keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+    optimizers = {
+        "Adam": keras.optimizers.Adam(1e-4),
+        "SGD": keras.optimizers.SGD(0.001, momentum=0.9),
+    }
+    model.compile(
+        optimizers[options.optimizer], keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+    )
     model.fit(x, y, batch_size=BATCH, epochs=options.repeats + 1, verbose=0, callbacks=[Turns()])
 
 
-# Ranks that are killed ------------------------------------------------------------------------------------------------------
+# Ranks that are killed ----------------------------------------------------------------------------
 
 
 def launch(folder: str) -> None:
@@ -155,22 +170,41 @@ def launch(folder: str) -> None:
     from tfdist.cli import host_pool, workers
 
     # The next one starts when the others train again: on 2 cores they would wait for its imports.
-    host_pool.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update({host: now_s + COOLDOWN_S})
+    host_pool.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update(
+        {host: now_s + COOLDOWN_S}
+    )
     words = [sys.executable, __file__, "--worker", folder]
     sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "3", *words]
     sys.exit(workers.main())
 
 
 def disturb(folder: pathlib.Path) -> list[dict]:
-    """Kills a rank in each place, when all three train; what comes in its stead has joined before the next is killed."""
+    """Kills a rank in each place, when all three train; what comes in its stead has joined before
+    the next is killed.
+    """
     events = []
     with subprocess.Popen([sys.executable, __file__, "--launch", str(folder)]) as process:
         for place in PLACES:
-            steps = wait_for(folder, process, lambda steps: len(steps) > 5 and all(ranks == 3 for _, ranks, _ in steps[-5:]))
-            alive = [file for file in folder.glob("*.steps") if time.time() - file.stat().st_mtime < 5]
+            steps = wait_for(
+                folder,
+                process,
+                lambda steps: len(steps) > 5 and all(ranks == 3 for _, ranks, _ in steps[-5:]),
+            )
+            alive = [
+                file for file in folder.glob("*.steps") if time.time() - file.stat().st_mtime < 5
+            ]
             write(folder / "victim", f"{max(int(file.stem) for file in alive)} {place}")
-            steps = wait_for(folder, process, lambda steps: (folder / "killed").exists() and joined(steps, killed(folder)))
-            events.append({"place": place, **times(steps, killed(folder), float((folder / "noticed").read_text()))})
+            steps = wait_for(
+                folder,
+                process,
+                lambda steps: (folder / "killed").exists() and joined(steps, killed(folder)),
+            )
+            events.append(
+                {
+                    "place": place,
+                    **times(steps, killed(folder), float((folder / "noticed").read_text())),
+                }
+            )
             (folder / "killed").unlink()
         write(folder / "end", str(steps[-1][2] + 2))
     return events
@@ -180,7 +214,10 @@ def compare_with_one_process(folder: pathlib.Path) -> float:
     """The greatest difference of any weight."""
     disturbed = load(folder)
     subprocess.run([sys.executable, __file__, "--worker", str(folder)], check=True)
-    return max(float(abs(mine - theirs).max()) for mine, theirs in zip(disturbed, load(folder), strict=True))
+    return max(
+        float(abs(mine - theirs).max())
+        for mine, theirs in zip(disturbed, load(folder), strict=True)
+    )
 
 
 def load(folder: pathlib.Path) -> list[np.ndarray]:
@@ -200,17 +237,26 @@ def killed(folder: pathlib.Path) -> float:
 
 
 def joined(steps: list, killed_s: float) -> bool:
-    return len({ranks for moment, ranks, _ in steps if moment > killed_s} & {2, 3}) == 2 and steps[-1][1] == 3
+    return (
+        len({ranks for moment, ranks, _ in steps if moment > killed_s} & {2, 3}) == 2
+        and steps[-1][1] == 3
+    )
 
 
 def times(steps: list, killed_s: float, noticed_s: float) -> dict[str, float]:
-    """Of the ranks that were left: until a step was done again, until they noticed, and the step in which another joined."""
+    """Of the ranks that were left: until a step was done again, until they noticed, and the step in
+    which another joined.
+    """
     moments = [moment for moment, _, _ in steps]
     first = next(index for index, moment in enumerate(moments) if moment > noticed_s)
     third = next(index for index in range(first + 1, len(steps)) if steps[index][1] == 3)
     usual_s = statistics.median(np.diff(moments[first:third])) if third - first > 1 else 0.0
     join_s = moments[third] - moments[third - 1] - usual_s
-    return {"pause_s": moments[first] - killed_s, "noticed_s": noticed_s - killed_s, "join_s": join_s}
+    return {
+        "pause_s": moments[first] - killed_s,
+        "noticed_s": noticed_s - killed_s,
+        "join_s": join_s,
+    }
 
 
 def wait_for(folder: pathlib.Path, process: subprocess.Popen, is_so) -> list:
@@ -226,7 +272,10 @@ def wait_for(folder: pathlib.Path, process: subprocess.Popen, is_so) -> list:
 def read_steps(folder: pathlib.Path) -> list[tuple[float, int, int]]:
     """Moment, number of ranks and epoch of each step."""
     texts = [file.read_text() for file in folder.glob("*.steps")]
-    found = [[line.split() for line in text.splitlines(keepends=True) if line.endswith("\n")] for text in texts]
+    found = [
+        [line.split() for line in text.splitlines(keepends=True) if line.endswith("\n")]
+        for text in texts
+    ]
     alive = max(found, key=lambda lines: float(lines[-1][0]) if lines else 0, default=[])
     return [(float(moment), int(ranks), int(epoch)) for moment, ranks, epoch in alive]
 
@@ -259,7 +308,9 @@ def train(folder: pathlib.Path) -> None:
         method = getattr(cls, name)
 
         def look_first(self, *args, **kwargs):
-            check(place) if tf.executing_eagerly() else tf.numpy_function(lambda: check(place), [], [])
+            check(place) if tf.executing_eagerly() else tf.numpy_function(
+                lambda: check(place), [], []
+            )
             return method(self, *args, **kwargs)
 
         setattr(cls, name, look_first)

@@ -1,14 +1,16 @@
-"""How long does training stand still when a rank is killed: tfdist by each engine, and Horovod elastic?
+"""How long does training stand still when a rank is killed: tfdist by each engine, and Horovod
+elastic?
 
     python benchmarks/elastic_engines.py               about 20 minutes
     python benchmarks/elastic_engines.py --repeats 1   to see that it works
 
-Three ranks train the same model of 102 MB by SGD. One is killed by SIGKILL between two steps; told are the seconds until the other
-two have finished their next step. The sides take turns.
+Three ranks train the same model of 102 MB by SGD. One is killed by SIGKILL between two steps; told
+are the seconds until the other two have finished their next step. The sides take turns.
 
-Horovod elastic works with Keras 2 only: it runs in the environment of `make .venv-addons/tested`, and is left out without it. It
-commits its state after each step, so that none is lost, and has a host name for each rank, since it leaves a host on which one has
-failed. It finds out when Gloo has waited for HOROVOD_GLOO_TIMEOUT_SECONDS: 30 by default, and 5 on the last side.
+Horovod elastic works with Keras 2 only: it runs in the environment of `make .venv-addons/tested`,
+and is left out without it. It commits its state after each step, so that none is lost, and has a
+host name for each rank, since it leaves a host on which one has failed. It finds out when Gloo has
+waited for HOROVOD_GLOO_TIMEOUT_SECONDS: 30 by default, and 5 on the last side.
 
 Writes benchmarks/results/elastic_engines.json and .png.
 """
@@ -48,7 +50,9 @@ def main() -> None:
     options = parser.parse_args()
     if options.worker:
         folder = pathlib.Path(options.folder)
-        return train_by_horovod(folder) if options.worker in PEERS else train(options.worker, folder)
+        return (
+            train_by_horovod(folder) if options.worker in PEERS else train(options.worker, folder)
+        )
     sides = [*OURS, *(PEERS if ADDONS.exists() else [])]
     pauses: dict[str, list[float]] = {side: [] for side in sides}
     for repeat in range(options.repeats):
@@ -57,11 +61,24 @@ def main() -> None:
             print(f"{side:22}{pauses[side][-1]:8.2f} s", flush=True)
     medians = {side: statistics.median(found) for side, found in pauses.items()}
     plans_ms = {ranks: time_plan_ms(ranks) for ranks in (1024, 1023)}
-    path = common.write("elastic_engines", {"pause_s": medians, "pauses_s": pauses, "plan_ms": plans_ms}, "one a rank")
+    path = common.write(
+        "elastic_engines",
+        {"pause_s": medians, "pauses_s": pauses, "plan_ms": plans_ms},
+        "one a rank",
+    )
     named = {OURS.get(side, side): median_s for side, median_s in medians.items()}
-    common.draw_bars(path, "Of three ranks, one is killed", "seconds until the next step is done", {"model of 102 MB": named})
+    common.draw_bars(
+        path,
+        "Of three ranks, one is killed",
+        "seconds until the next step is done",
+        {"model of 102 MB": named},
+    )
     for side, median_s in medians.items():
-        ratio = f"{medians['Horovod elastic'] / median_s:6.1f} x as fast" if "Horovod elastic" in medians else ""
+        ratio = (
+            f"{medians['Horovod elastic'] / median_s:6.1f} x as fast"
+            if "Horovod elastic" in medians
+            else ""
+        )
         print(f"{side:22}{median_s:8.2f} s{ratio}")
     for ranks, plan_ms in plans_ms.items():
         print(f"binary blocks for {ranks} ranks are planned in {plan_ms:.1f} ms")
@@ -86,9 +103,17 @@ def measure(side: str) -> float:
         folder = pathlib.Path(name)
         environ = {**os.environ, **ENVIRON}
         environ |= PEERS.get(side, {})
-        environ["PATH"] = os.pathsep.join([str(ADDONS if side in PEERS else sys.prefix + "/bin"), environ["PATH"]])
+        environ["PATH"] = os.pathsep.join(
+            [str(ADDONS if side in PEERS else sys.prefix + "/bin"), environ["PATH"]]
+        )
         with open(folder / "output", "w") as output:
-            process = subprocess.Popen(command(side, folder), env=environ, stdout=output, stderr=output, start_new_session=True)
+            process = subprocess.Popen(
+                command(side, folder),
+                env=environ,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
             try:
                 return wait_for_pause(folder, process)
             finally:
@@ -101,12 +126,34 @@ def command(side: str, folder: pathlib.Path) -> list[str]:
     worker = ["python", __file__, "--worker", side, "--folder", str(folder)]
     if side in PEERS:
         script = folder / "hosts.sh"
-        script.write_text(f"#!/bin/sh\nprintf 'localhost:1\\n127.0.0.1:1\\n{os.uname().nodename}:1\\n'\n")
+        script.write_text(
+            f"#!/bin/sh\nprintf 'localhost:1\\n127.0.0.1:1\\n{os.uname().nodename}:1\\n'\n"
+        )
         script.chmod(0o755)
-        words = ["--min-np", "2", "--max-np", "3", "--host-discovery-script", str(script), "--network-interfaces", "lo"]
+        words = [
+            "--min-np",
+            "2",
+            "--max-np",
+            "3",
+            "--host-discovery-script",
+            str(script),
+            "--network-interfaces",
+            "lo",
+        ]
         return ["horovodrun", "-np", "3", *words, *worker]
     if side == "mpi":
-        return ["mpirun", "--with-ft", "ulfm", "--map-by", ":OVERSUBSCRIBE", "--bind-to", "none", "-np", "3", *worker]
+        return [
+            "mpirun",
+            "--with-ft",
+            "ulfm",
+            "--map-by",
+            ":OVERSUBSCRIBE",
+            "--bind-to",
+            "none",
+            "-np",
+            "3",
+            *worker,
+        ]
     return [sys.executable, "-m", "tfdist.cli.workers", "-np", "3", "--min-np", "1", *worker]
 
 
@@ -114,7 +161,11 @@ def wait_for_pause(folder: pathlib.Path, process: subprocess.Popen) -> float:
     end_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < end_s and process.poll() is None:
         time.sleep(0.05)
-        lines = [line.split() for file in folder.glob("*.steps") for line in file.read_text().splitlines()]
+        lines = [
+            line.split()
+            for file in folder.glob("*.steps")
+            for line in file.read_text().splitlines()
+        ]
         after = sorted(float(moment) for moment, ranks in lines if ranks == "2")
         if len(after) > 2 * STEPS_AFTER:
             return after[0] - float((folder / "killed").read_text())
@@ -151,16 +202,24 @@ def train(engine: str, folder: pathlib.Path) -> None:
 
     import tfdist
 
-    strategy = tfdist.distribute(communicator={"mpi": "auto", "tensorflow": "tcp"}.get(engine, engine), elastic=True)
+    strategy = tfdist.distribute(
+        communicator={"mpi": "auto", "tensorflow": "tcp"}.get(engine, engine), elastic=True
+    )
     steps = Steps(folder, dies=strategy.rank == 2)
     model, x, y = make_model()
-    model.compile(keras.optimizers.SGD(0.001), keras.losses.SparseCategoricalCrossentropy(from_logits=True))
-    note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: steps.note(strategy.size))
+    model.compile(
+        keras.optimizers.SGD(0.001), keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+    )
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: steps.note(strategy.size)
+    )
     model.fit(x, y, batch_size=BATCH, epochs=1000, verbose=0, callbacks=[note])
 
 
 def train_by_horovod(folder: pathlib.Path) -> None:
-    """The same by `hvd.elastic`, as Horovod's documentation has it: each rank has its third of a batch."""
+    """The same by `hvd.elastic`, as Horovod's documentation has it: each rank has its third of a
+    batch.
+    """
     import horovod.tensorflow.keras as hvd
     import keras
 
@@ -174,9 +233,16 @@ def train_by_horovod(folder: pathlib.Path) -> None:
 
     @hvd.elastic.run
     def run(state):
-        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: steps.note(hvd.size()))
+        note = keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs: steps.note(hvd.size())
+        )
         model.fit(
-            x, y, batch_size=BATCH // hvd.size(), epochs=1000, verbose=0, callbacks=[hvd.elastic.CommitStateCallback(state), note]
+            x,
+            y,
+            batch_size=BATCH // hvd.size(),
+            epochs=1000,
+            verbose=0,
+            callbacks=[hvd.elastic.CommitStateCallback(state), note],
         )
 
     run(state)

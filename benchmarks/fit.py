@@ -2,13 +2,15 @@
 
     sudo python benchmarks/fit.py --peers .venv-peers/bin/python --keras-2 .venv-addons/bin/python          about 30 minutes
 
-An MLP, a transformer and a convolutional network train by Adam, on two ranks of one test host, and on two test hosts with one rank
-each at 10 and 1 Gbit/s. Each rank has one thread for operations; the sides that are one process have two. All sides are started
-once, and then run an epoch each in turns, while the others are stopped. Sides with "graph" in their name do not use XLA.
+An MLP, a transformer and a convolutional network train by Adam, on two ranks of one test host, and
+on two test hosts with one rank each at 10 and 1 Gbit/s. Each rank has one thread for operations;
+the sides that are one process have two. All sides are started once, and then run an epoch each in
+turns, while the others are stopped. Sides with "graph" in their name do not use XLA.
 
-Prints samples a second, the ratio to the first side within a round (median, least and most), and the time from creating the model
-to the end of its first step, which is measured once. Writes results/fit.json and .png; the layouts that `--hosts` leaves out keep
-their stored results, each with the name of its CPU.
+Prints samples a second, the ratio to the first side within a round (median, least and most), and
+the time from creating the model to the end of its first step, which is measured once. Writes
+results/fit.json and .png; the layouts that `--hosts` leaves out keep their stored results, each
+with the name of its CPU.
 """
 
 import argparse
@@ -52,19 +54,33 @@ TURN_S = 600
 class Job:
     """The processes of one side."""
 
-    def __init__(self, lab: hosts.Lab, side: str, python: str, folder: pathlib.Path, arguments: list[str]) -> None:
+    def __init__(
+        self, lab: hosts.Lab, side: str, python: str, folder: pathlib.Path, arguments: list[str]
+    ) -> None:
         self._side, self._folder, self._size = side, folder, 1 if side in ONE_PROCESS else 2
         folder.mkdir()
         per_host, threads = 2 // len(lab.hosts), str(2 // self._size)
         workers = [f"{host}:{23456 + number}" for host in lab.hosts for number in range(per_host)]
         settings = {
-            **dict.fromkeys(("TF_NUM_INTRAOP_THREADS", "TF_NUM_INTEROP_THREADS", "OMP_NUM_THREADS"), threads),
-            "CLUSTER": json.dumps({"cluster": {"worker": workers}, "task": {"type": "worker", "index": "RANK"}}),
+            **dict.fromkeys(
+                ("TF_NUM_INTRAOP_THREADS", "TF_NUM_INTEROP_THREADS", "OMP_NUM_THREADS"), threads
+            ),
+            "CLUSTER": json.dumps(
+                {"cluster": {"worker": workers}, "task": {"type": "worker", "index": "RANK"}}
+            ),
             "STORE": f"tcp://{lab.hosts[0]}:23500",
             **({"GLOO_SOCKET_IFNAME": "eth0"} if side == "ddp" else {}),
-            **({"KERAS_BACKEND": "jax", "XLA_FLAGS": "--xla_force_host_platform_device_count=2"} if side == "jax" else {}),
+            **(
+                {"KERAS_BACKEND": "jax", "XLA_FLAGS": "--xla_force_host_platform_device_count=2"}
+                if side == "jax"
+                else {}
+            ),
         }
-        script = pathlib.Path(__file__).parent / "fit_sides" / ("torch_side.py" if side == "ddp" else "keras_sides.py")
+        script = (
+            pathlib.Path(__file__).parent
+            / "fit_sides"
+            / ("torch_side.py" if side == "ddp" else "keras_sides.py")
+        )
         words = [
             "env",
             *(f"{name}={value}" for name, value in settings.items()),
@@ -76,15 +92,27 @@ class Job:
         ]
         if "horovod" in side:  # a stopped job must not time out
             launcher = str(pathlib.Path(python).with_name("horovodrun"))
-            words = [launcher, *lab.horovodrun_options(per_host), "--gloo-timeout-seconds", "7200", "--no-stall-check", *words]
+            words = [
+                launcher,
+                *lab.horovodrun_options(per_host),
+                "--gloo-timeout-seconds",
+                "7200",
+                "--no-stall-check",
+                *words,
+            ]
         elif self._size > 1:
             words = ["mpirun", *lab.mpirun_options(per_host), *words]
         with open(folder / "log", "w") as log:
             environ = lab.environ() | hosts.environ(lab)
-            self._launcher = subprocess.Popen(lab.command(words), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environ)
+            self._launcher = subprocess.Popen(
+                lab.command(words), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environ
+            )
 
     def take_turn(self) -> tuple[float, float]:
-        """Lets it run until it stops itself; returns the seconds and the loss that it has reported."""
+        """Lets it run until it stops itself.
+
+        Returns the seconds and the loss that it has reported.
+        """
         for pid in self._pids():
             os.kill(pid, signal.SIGCONT)
         self.wait_until_stopped()
@@ -99,18 +127,30 @@ class Job:
         while self._launcher.poll() is None and time.monotonic() < end_s:
             time.sleep(0.1)
             with contextlib.suppress(psutil.NoSuchProcess):
-                if [psutil.Process(pid).status() for pid in self._pids()] == [psutil.STATUS_STOPPED] * self._size:
+                if [psutil.Process(pid).status() for pid in self._pids()] == [
+                    psutil.STATUS_STOPPED
+                ] * self._size:
                     return
-        raise RuntimeError(f"{self._side} has failed or hangs:\n{(self._folder / 'log').read_text()[-4000:]}")
+        raise RuntimeError(
+            f"{self._side} has failed or hangs:\n{(self._folder / 'log').read_text()[-4000:]}"
+        )
 
 
 def measure(count: int, pythons: dict[str, str], models: list[str], rounds: int) -> dict[str, dict]:
-    """By place, model and side: the seconds of each epoch and of the first step, and the last loss."""
+    """By place, model and side: the seconds of each epoch and of the first step, and the last
+    loss.
+    """
     found: dict[str, dict] = {place: {} for place in PLACES[count]}
     sides = [side for side in pythons if count == 1 or side not in ONE_HOST]
-    with tempfile.TemporaryDirectory() as folder, hosts.make_lab(count, next(iter(PLACES[count].values()))) as lab:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        hosts.make_lab(count, next(iter(PLACES[count].values()))) as lab,
+    ):
         arguments = [str(rounds * len(found)), *models]
-        jobs = {side: Job(lab, side, pythons[side], pathlib.Path(folder, side), arguments) for side in sides}
+        jobs = {
+            side: Job(lab, side, pythons[side], pathlib.Path(folder, side), arguments)
+            for side in sides
+        }
         for job in jobs.values():
             job.wait_until_stopped()
         for model in models:
@@ -118,7 +158,9 @@ def measure(count: int, pythons: dict[str, str], models: list[str], rounds: int)
             for place, rate_mbit in PLACES[count].items():
                 if rate_mbit:
                     lab.set_rate(rate_mbit)
-                results = found[place][model] = {side: {"first_step_s": first_s[side], "epochs_s": []} for side in sides}
+                results = found[place][model] = {
+                    side: {"first_step_s": first_s[side], "epochs_s": []} for side in sides
+                }
                 for _ in range(rounds):
                     for side, job in jobs.items():
                         epoch_s, results[side]["loss"] = job.take_turn()
@@ -137,22 +179,40 @@ def report(place: str, model: str, results: dict[str, dict]) -> None:
     for side, result in results.items():
         ratios = sorted(own / other for own, other in zip(result["epochs_s"], first, strict=True))
         speed = f"{statistics.median(throughputs(model, result)):7.0f} samples/s"
-        times = f"{statistics.median(ratios):.2f} x the time of the first ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-        print(f"  {side:18}{speed}, {times}, first step {result['first_step_s']:4.1f} s, loss {result['loss']:.4f}", flush=True)
+        times = (
+            f"{statistics.median(ratios):.2f} x the time of the first ({ratios[0]:.2f} to "
+            f"{ratios[-1]:.2f})"
+        )
+        print(
+            f"  {side:18}{speed}, {times}, first step {result['first_step_s']:4.1f} s, loss "
+            f"{result['loss']:.4f}",
+            flush=True,
+        )
 
 
 def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> None:
-    """A row for each place and a column for each model: the median, with a line from the slowest round to the fastest."""
+    """A row for each place and a column for each model: the median, with a line from the slowest
+    round to the fastest.
+    """
     from matplotlib.figure import Figure
 
     heights = [len(next(iter(models.values()))) for models in found.values()]
     figure = Figure(figsize=(10, 0.6 * len(found) + 0.2 * sum(heights)), layout="constrained")
-    rows = figure.subplots(len(found), len(next(iter(found.values()))), sharey="row", squeeze=False, height_ratios=heights)
+    rows = figure.subplots(
+        len(found),
+        len(next(iter(found.values()))),
+        sharey="row",
+        squeeze=False,
+        height_ratios=heights,
+    )
     for axes, (place, models) in zip(rows, found.items(), strict=True):
         axes[0].set_ylabel(cpus[place], fontsize="small")
         for axis, (model, results) in zip(axes, models.items(), strict=True):
             for side, result in reversed(results.items()):
-                values, color = throughputs(model, result), "tab:blue" if side.startswith("tfdist") else "silver"
+                values, color = (
+                    throughputs(model, result),
+                    "tab:blue" if side.startswith("tfdist") else "silver",
+                )
                 axis.barh(SIDES[side], statistics.median(values), color=color)
                 axis.hlines(SIDES[side], min(values), max(values), color="black", linewidth=1)
             axis.set_title(f"{model}, {place}", fontsize="medium")
@@ -165,22 +225,45 @@ def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> No
 
 def store(measured: dict[str, dict]) -> None:
     stored = json.loads((common.RESULTS / "fit.json").read_text())
-    found, cpus = stored["found"] | measured, stored["cpus"] | dict.fromkeys(measured, common.cpu_name())
-    path = common.write("fit", {"cpus": cpus, "found": found}, threads="one for each rank; two for a side that is one process")
+    found, cpus = (
+        stored["found"] | measured,
+        stored["cpus"] | dict.fromkeys(measured, common.cpu_name()),
+    )
+    path = common.write(
+        "fit",
+        {"cpus": cpus, "found": found},
+        threads="one for each rank; two for a side that is one process",
+    )
     draw(path, found, cpus)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times a whole `fit`.")
-    parser.add_argument("--peers", type=pathlib.Path, help="a Python with PyTorch and JAX: make .venv-peers/ready")
-    parser.add_argument("--keras-2", type=pathlib.Path, help="a Python with Keras 2 and Horovod: make .venv-addons/tested")
+    parser.add_argument(
+        "--peers", type=pathlib.Path, help="a Python with PyTorch and JAX: make .venv-peers/ready"
+    )
+    parser.add_argument(
+        "--keras-2",
+        type=pathlib.Path,
+        help="a Python with Keras 2 and Horovod: make .venv-addons/tested",
+    )
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--hosts", type=int, nargs="+", choices=PLACES, default=list(PLACES))
-    parser.add_argument("--models", nargs="+", choices=BATCHES, default=list(BATCHES), help="only these; nothing is written then")
-    parser.add_argument("--sides", nargs="+", choices=SIDES, help="only these; nothing is written then")
+    parser.add_argument(
+        "--models",
+        nargs="+",
+        choices=BATCHES,
+        default=list(BATCHES),
+        help="only these; nothing is written then",
+    )
+    parser.add_argument(
+        "--sides", nargs="+", choices=SIDES, help="only these; nothing is written then"
+    )
     options = parser.parse_args()
     others = {"ddp": options.peers, "jax": options.peers, "horovod": options.keras_2}
-    pythons = {side: others.get(side, pathlib.Path(sys.executable)) for side in options.sides or SIDES}
+    pythons = {
+        side: others.get(side, pathlib.Path(sys.executable)) for side in options.sides or SIDES
+    }
     pythons = {side: str(python.absolute()) for side, python in pythons.items() if python}
     for count in options.hosts:
         found = measure(count, pythons, options.models, options.rounds)

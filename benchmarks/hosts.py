@@ -35,7 +35,15 @@ def environ(lab: Lab) -> dict[str, str]:
 def run_on_hosts(script: str, rate_mbit: float, rounds: int, per_host: int = 1) -> Any:
     """What a script tells when two hosts run it with `--worker`."""
     with make_lab(2, rate_mbit) as lab:
-        start = ["mpirun", *lab.mpirun_options(per_host), sys.executable, script, "--worker", "--rounds", str(rounds)]
+        start = [
+            "mpirun",
+            *lab.mpirun_options(per_host),
+            sys.executable,
+            script,
+            "--worker",
+            "--rounds",
+            str(rounds),
+        ]
         return common.told(lab.run(start, 1800, environ(lab)))
 
 
@@ -50,7 +58,9 @@ def sent_bytes() -> int:
 
 
 def make_model(strategy, optimizer):
-    """A model with weights of the shapes of ResNet-50's, whose gradients cost next to nothing to compute."""
+    """A model with weights of the shapes of ResNet-50's, whose gradients cost next to nothing to
+    compute.
+    """
     import keras
 
     shapes = common.resnet50_shapes()
@@ -59,7 +69,10 @@ def make_model(strategy, optimizer):
         """Adds up all its weights."""
 
         def build(self, shape):
-            self.all = [self.add_weight(shape=shape, initializer="zeros", name=f"w{i}") for i, shape in enumerate(shapes)]
+            self.all = [
+                self.add_weight(shape=shape, initializer="zeros", name=f"w{i}")
+                for i, shape in enumerate(shapes)
+            ]
 
         def call(self, x):
             return keras.ops.mean(x) * sum(keras.ops.mean(weight) for weight in self.all) + 0 * x

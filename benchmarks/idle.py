@@ -2,9 +2,9 @@
 
     sudo python benchmarks/idle.py
 
-The sum of `allreduce.py` between two test hosts at 1 Gbit/s, over MPI and over Horovod. Every half millisecond, the bytes that have
-left the first host are read. Printed is, for a step, how long the wire was less than half busy, and in how many pauses. Writes
-benchmarks/results/idle.json and .png.
+The sum of `allreduce.py` between two test hosts at 1 Gbit/s, over MPI and over Horovod. Every half
+millisecond, the bytes that have left the first host are read. Printed is, for a step, how long the
+wire was less than half busy, and in how many pauses. Writes benchmarks/results/idle.json and .png.
 """
 
 import pathlib
@@ -31,10 +31,23 @@ while True:
 def main() -> None:
     found = {side: watch(side) for side in SIDES}
     for side, each in found.items():
-        idle = f"idle for {each['idle_ms']:.0f} ms of {each['step_ms']:.0f}, in {each['pauses']:.1f} pauses"
-        print(f"{side:15} {idle}; the longest: {', '.join(f'{pause_ms:.0f}' for pause_ms in each['pauses_ms'][:5])} ms")
-    panels = {side: {"idle": each["idle_ms"], "a step": each["step_ms"]} for side, each in found.items()}
-    common.draw_bars(common.write("idle", {"found": found}), "The wire in a sum of 102 MB at 1 Gbit/s", "ms", panels)
+        idle = (
+            f"idle for {each['idle_ms']:.0f} ms of {each['step_ms']:.0f}, in {each['pauses']:.1f} "
+            "pauses"
+        )
+        print(
+            f"{side:15} {idle}; the longest: "
+            f"{', '.join(f'{pause_ms:.0f}' for pause_ms in each['pauses_ms'][:5])} ms"
+        )
+    panels = {
+        side: {"idle": each["idle_ms"], "a step": each["step_ms"]} for side, each in found.items()
+    }
+    common.draw_bars(
+        common.write("idle", {"found": found}),
+        "The wire in a sum of 102 MB at 1 Gbit/s",
+        "ms",
+        panels,
+    )
 
 
 def watch(side: str) -> dict:
@@ -43,7 +56,8 @@ def watch(side: str) -> dict:
         environ, file = hosts.environ(lab), pathlib.Path(lab.environ()["TMPDIR"]) / "samples"
         with file.open("w") as samples:
             subprocess.Popen(lab.command([sys.executable, "-c", SAMPLE]), stdout=samples)
-            lab.run(allreduce.command(lab, side, allreduce.__file__), 300, environ)  # ends what samples, too
+            # Ends what samples, too.
+            lab.run(allreduce.command(lab, side, allreduce.__file__), 300, environ)
         lines = file.read_text().splitlines()[:-1]
     return count_pauses(*np.array([line.split() for line in lines], float).T)
 

@@ -3,13 +3,15 @@
     python benchmarks/input.py                              about 5 minutes
     python benchmarks/input.py --rows 256 --repeats 1       to see that it works
 
-Rows a second of an epoch on 1, 2 and 4 ranks, which take turns. The epochs are only read, since the steps of 4 ranks would keep 2
-cores busy. To make a row is to sleep for 4 ms, 4 rows at a time, before or after the shuffle; or it is to read, decode and resize
-a JPEG of 500 x 375, one at a time: with 2 cores, 2 ranks are as fast as more. The calls of the function that sleeps are counted
-over all ranks. Until the first batch is there, an epoch takes some ms whatever it has to read; this is printed too.
+Rows a second of an epoch on 1, 2 and 4 ranks, which take turns. The epochs are only read, since the
+steps of 4 ranks would keep 2 cores busy. To make a row is to sleep for 4 ms, 4 rows at a time,
+before or after the shuffle; or it is to read, decode and resize a JPEG of 500 x 375, one at a time:
+with 2 cores, 2 ranks are as fast as more. The calls of the function that sleeps are counted over
+all ranks. Until the first batch is there, an epoch takes some ms whatever it has to read; this is
+printed too.
 
-By marks of what each has read, ranks notice when they differ. What marks take is timed for batches as ranks compare them.
-Writes benchmarks/results/input.json and .png.
+By marks of what each has read, ranks notice when they differ. What marks take is timed for batches
+as ranks compare them. Writes benchmarks/results/input.json and .png.
 """
 
 import argparse
@@ -48,12 +50,20 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         draw_images(pathlib.Path(folder), options.rows)
         epochs = time_epochs(folder, options)
-    results = {"rows": options.rows, "chains": {chain: summary(found, options.rows) for chain, found in epochs.items()}}
-    results["marks_ms"] = {name: time_marks(batch, options.repeats) for name, batch in raw_batches().items()}
+    results = {
+        "rows": options.rows,
+        "chains": {chain: summary(found, options.rows) for chain, found in epochs.items()},
+    }
+    results["marks_ms"] = {
+        name: time_marks(batch, options.repeats) for name, batch in raw_batches().items()
+    }
     report(results)
-    path = common.write("input", results, "one a rank for TensorFlow, and one for tf.data, or 4 that sleep")
+    path = common.write(
+        "input", results, "one a rank for TensorFlow, and one for tf.data, or 4 that sleep"
+    )
     panels = {
-        chain: {f"-np {ranks}": each["rows_per_s"] for ranks, each in found.items()} for chain, found in results["chains"].items()
+        chain: {f"-np {ranks}": each["rows_per_s"] for ranks, each in found.items()}
+        for chain, found in results["chains"].items()
     }
     common.draw_bars(path, "An epoch that waits for its input", "rows a second", panels)
 
@@ -67,13 +77,20 @@ def draw_images(folder: pathlib.Path, count: int) -> None:
         (folder / f"{number}.jpg").write_bytes(tf.io.encode_jpeg(tf.cast(pixels, tf.uint8)).numpy())
 
 
-# Ranks ----------------------------------------------------------------------------------------------------------------------
+# Ranks --------------------------------------------------------------------------------------------
 
 
-def time_epochs(folder: str, options: argparse.Namespace) -> dict[str, dict[int, list[dict[str, float]]]]:
-    """What each epoch took, by chain and number of ranks; the first, in which much is traced, is left out."""
+def time_epochs(
+    folder: str, options: argparse.Namespace
+) -> dict[str, dict[int, list[dict[str, float]]]]:
+    """What each epoch took, by chain and number of ranks.
+
+    The first, in which much is traced, is left out.
+    """
     jobs = {size: start(size, folder, options) for size in RANKS}
-    found: dict[str, dict[int, list[dict[str, float]]]] = {chain: {size: [] for size in RANKS} for chain in PIPELINES}
+    found: dict[str, dict[int, list[dict[str, float]]]] = {
+        chain: {size: [] for size in RANKS} for chain in PIPELINES
+    }
     try:
         for chain, epochs in found.items():
             for repeat in range(options.repeats + 1):
@@ -94,11 +111,16 @@ def start(size: int, folder: str, options: argparse.Namespace) -> list[subproces
 
 
 def read(job: list[subprocess.Popen]) -> dict[str, float]:
-    """Has all ranks of a job read an epoch; the times are those of the slowest, and the calls of all are added."""
+    """Has all ranks of a job read an epoch.
+
+    The times are those of the slowest, and the calls of all are added.
+    """
     for rank in job:
         rank.stdin.write("go on\n")
         rank.stdin.flush()
-    epoch_s, first_s, calls = zip(*(json.loads(rank.stdout.readline()) for rank in job), strict=True)
+    epoch_s, first_s, calls = zip(
+        *(json.loads(rank.stdout.readline()) for rank in job), strict=True
+    )
     return {"epoch_s": max(epoch_s), "first_s": max(first_s), "calls": sum(calls)}
 
 
@@ -130,13 +152,19 @@ def make_datasets(folder: pathlib.Path, rows: int, calls: list[int]) -> dict[str
 
     def slow(row):
         # Without a state, it may be called for some of the rows only.
-        return tf.ensure_shape(tf.numpy_function(sleep, [row], tf.float32, stateful=False), (1, 1, 3)), 0.0
+        return tf.ensure_shape(
+            tf.numpy_function(sleep, [row], tf.float32, stateful=False), (1, 1, 3)
+        ), 0.0
 
     def decode(name):
-        return tf.image.resize(tf.io.decode_jpeg(tf.io.read_file(name), channels=3), (SIZE, SIZE)), 0.0
+        return tf.image.resize(
+            tf.io.decode_jpeg(tf.io.read_file(name), channels=3), (SIZE, SIZE)
+        ), 0.0
 
     numbers = tf.data.Dataset.range(rows)
-    names = tf.data.Dataset.from_tensor_slices([str(folder / f"{number}.jpg") for number in range(rows)])
+    names = tf.data.Dataset.from_tensor_slices(
+        [str(folder / f"{number}.jpg") for number in range(rows)]
+    )
     return {
         SLEEP_FIRST: batches(numbers.map(slow, SLEEPERS).shuffle(rows), SLEEPERS),
         SHUFFLE_FIRST: batches(numbers.shuffle(rows).map(slow, SLEEPERS), SLEEPERS),
@@ -151,21 +179,25 @@ def batches(dataset: tf.data.Dataset, threads: int) -> tf.data.Dataset:
     return dataset.batch(BATCH).prefetch(2).with_options(options)
 
 
-# Marks ----------------------------------------------------------------------------------------------------------------------
+# Marks --------------------------------------------------------------------------------------------
 
 
 def raw_batches() -> dict[str, object]:
     """Batches as they are where ranks compare them: before `map`, where it can be shared."""
     return {
         "numbers": tf.range(BATCH, dtype=tf.int64),
-        "names of files": tf.constant([f"/data/images/train/{number:08}.jpg" for number in range(BATCH)]),
+        "names of files": tf.constant(
+            [f"/data/images/train/{number:08}.jpg" for number in range(BATCH)]
+        ),
         "MNIST": (tf.random.uniform((BATCH, 784)), tf.range(BATCH)),
         "images": tf.random.uniform((BATCH, SIZE, SIZE, 3)),
     }
 
 
 def time_marks(batch: object, repeats: int) -> float:
-    """The median of what a mark of a batch takes, in ms: reading batches with marks, less reading them without."""
+    """The median of what a mark of a batch takes, in ms: reading batches with marks, less reading
+    them without.
+    """
     dataset = tf.data.Dataset.from_tensors(batch).repeat(MARKS)
 
     def mark(before, *batch):
@@ -175,7 +207,9 @@ def time_marks(batch: object, repeats: int) -> float:
         return before + 1
 
     read = {
-        name: tf.function(lambda step=step: dataset.reduce(tf.constant(0, tf.int64), step)).get_concrete_function()
+        name: tf.function(
+            lambda step=step: dataset.reduce(tf.constant(0, tf.int64), step)
+        ).get_concrete_function()
         for name, step in (("with", mark), ("without", count))
     }
     times_s: dict[str, list[float]] = {name: [] for name in read}
@@ -184,15 +218,20 @@ def time_marks(batch: object, repeats: int) -> float:
             begin = time.perf_counter()
             read[name]().numpy()
             times_s[name].extend([time.perf_counter() - begin] if repeat else [])
-    return 1000 * (statistics.median(times_s["with"]) - statistics.median(times_s["without"])) / MARKS
+    return (
+        1000 * (statistics.median(times_s["with"]) - statistics.median(times_s["without"])) / MARKS
+    )
 
 
-# Results --------------------------------------------------------------------------------------------------------------------
+# Results ------------------------------------------------------------------------------------------
 
 
 def summary(found: dict[int, list[dict[str, float]]], rows: int) -> dict[int, dict[str, object]]:
     """Medians by number of ranks, and what they were taken from."""
-    rates = {size: rows / statistics.median(epoch["epoch_s"] for epoch in epochs) for size, epochs in found.items()}
+    rates = {
+        size: rows / statistics.median(epoch["epoch_s"] for epoch in epochs)
+        for size, epochs in found.items()
+    }
     return {
         size: {
             "rows_per_s": rates[size],
@@ -211,7 +250,9 @@ def report(results: dict) -> None:
         for size, each in found.items():
             calls = f"{each['calls_per_row']:11.3f}" if chain != JPEG else ""
             first = f"{1000 * each['first_s']:.0f} ms"
-            print(f"{chain:16}{size:6}{each['rows_per_s']:8.0f}{each['ratio']:10.2f}{first:>13}{calls}")
+            print(
+                f"{chain:16}{size:6}{each['rows_per_s']:8.0f}{each['ratio']:10.2f}{first:>13}{calls}"
+            )
     print(f"\n{'mark of a batch':16}{'ms':>6}{f'of {STEP_MS} ms':>12}")
     for name, mark_ms in results["marks_ms"].items():
         print(f"{name:16}{mark_ms:6.3f}{mark_ms / STEP_MS:12.2%}")

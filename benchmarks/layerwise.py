@@ -2,10 +2,11 @@
 
     mpirun -np 2 python benchmarks/layerwise.py        about 4 minutes; or `tfdist run -np 2`, or horovodrun
 
-Two ranks with one thread each train a model of square matrices by Keras's Muon, which works on whole matrices, and by Adam: with
-`shard_optimizer=True`, and without, in turns. Told are the seconds of a step, the part of them that the update takes, which is a
-step less one that changes nothing, and what a rank holds for the optimizer. And K-FAC, which looks at layers every 10 steps and
-inverts every 100, beside SGD, on a small convolutional network.
+Two ranks with one thread each train a model of square matrices by Keras's Muon, which works on
+whole matrices, and by Adam: with `shard_optimizer=True`, and without, in turns. Told are the
+seconds of a step, the part of them that the update takes, which is a step less one that changes
+nothing, and what a rank holds for the optimizer. And K-FAC, which looks at layers every 10 steps
+and inverts every 100, beside SGD, on a small convolutional network.
 
 Writes benchmarks/results/layerwise.json and .png.
 """
@@ -15,7 +16,8 @@ import os
 import statistics
 import time
 
-os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy inverts matrices; it reads this when it is imported
+# NumPy inverts matrices; it reads this when it is imported.
+os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
 import common
 import keras
@@ -27,7 +29,10 @@ from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies
 from tfdist.optimizers import KFAC
 
-OPTIMIZERS = {"Muon": lambda: keras.optimizers.Muon(0.001), "Adam": lambda: keras.optimizers.Adam(0.001)}
+OPTIMIZERS = {
+    "Muon": lambda: keras.optimizers.Muon(0.001),
+    "Adam": lambda: keras.optimizers.Adam(0.001),
+}
 WIDTH, LAYERS, STEPS, BATCH = 512, 8, 5, 4
 KINDS = {"plain": False, "sharded": True}
 
@@ -38,7 +43,9 @@ class Held(keras.callbacks.Callback):
     bytes = 0
 
     def on_train_batch_end(self, batch, logs=None):
-        self.bytes = sum(copies(slot)[0].numpy().nbytes for slot, _ in slots_of(self.model.optimizer))
+        self.bytes = sum(
+            copies(slot)[0].numpy().nbytes for slot, _ in slots_of(self.model.optimizer)
+        )
 
 
 class Ends(keras.callbacks.Callback):
@@ -70,11 +77,21 @@ def time_kfac(repeats):
     data = np.random.default_rng(0)
     x, y = data.normal(size=(3200, 28, 28, 1)).astype("float32"), data.integers(0, 10, 3200)
     layers, models = keras.layers, {}
-    for name, optimizer in {"SGD": keras.optimizers.SGD(0.01, momentum=0.9), "K-FAC": KFAC(0.01)}.items():
+    for name, optimizer in {
+        "SGD": keras.optimizers.SGD(0.01, momentum=0.9),
+        "K-FAC": KFAC(0.01),
+    }.items():
         with tfdist.HierarchicalStrategy().scope():
-            convolutions = [layers.Conv2D(width, 3, strides=2, activation="relu") for width in (16, 32, 64)]
+            convolutions = [
+                layers.Conv2D(width, 3, strides=2, activation="relu") for width in (16, 32, 64)
+            ]
             models[name] = keras.Sequential(
-                [keras.Input((28, 28, 1)), *convolutions, layers.GlobalMaxPooling2D(), layers.Dense(10, "softmax")]
+                [
+                    keras.Input((28, 28, 1)),
+                    *convolutions,
+                    layers.GlobalMaxPooling2D(),
+                    layers.Dense(10, "softmax"),
+                ]
             )
             models[name].compile(optimizer, "sparse_categorical_crossentropy", jit_compile=False)
     steps_s = {name: [] for name in models}
@@ -87,7 +104,9 @@ def time_kfac(repeats):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="Times steps whose updates are dealt out over ranks.")
+    parser = argparse.ArgumentParser(
+        description="Times steps whose updates are dealt out over ranks."
+    )
     parser.add_argument("--repeats", type=int, default=7)
     options = parser.parse_args()
     tf.config.threading.set_intra_op_parallelism_threads(1)
@@ -107,17 +126,33 @@ def main():
                 steps_s[kind].append(time_step(model, x))
         medians = {kind: statistics.median(times) for kind, times in steps_s.items()}
         updates_s = {kind: medians[kind] - medians["no update"] for kind in KINDS}
-        results[name] = {"step_s": medians, "update_s": updates_s, "slots_bytes": held, "steps_s": steps_s}
+        results[name] = {
+            "step_s": medians,
+            "update_s": updates_s,
+            "slots_bytes": held,
+            "steps_s": steps_s,
+        }
     kfac_s = time_kfac(options.repeats)
     if tfdist.HierarchicalStrategy().rank:
         return
     for name, found in results.items():
-        ratios = {what: found[what]["sharded"] / found[what]["plain"] for what in ("step_s", "update_s", "slots_bytes")}
-        print(f"{name}: sharded / plain: " + ", ".join(f"{what.partition('_')[0]} {ratio:.2f}" for what, ratio in ratios.items()))
+        ratios = {
+            what: found[what]["sharded"] / found[what]["plain"]
+            for what in ("step_s", "update_s", "slots_bytes")
+        }
+        print(
+            f"{name}: sharded / plain: "
+            + ", ".join(f"{what.partition('_')[0]} {ratio:.2f}" for what, ratio in ratios.items())
+        )
     medians = {name: statistics.median(times) for name, times in kfac_s.items()}
     print(f"a step of a small network: K-FAC / SGD {medians['K-FAC'] / medians['SGD']:.2f}")
-    path = common.write("layerwise", {**results, "K-FAC": {"step_s": medians, "steps_s": kfac_s}}, "one a rank")
-    panels = {name: {kind: 1000 * found["step_s"][kind] for kind in KINDS} for name, found in results.items()}
+    path = common.write(
+        "layerwise", {**results, "K-FAC": {"step_s": medians, "steps_s": kfac_s}}, "one a rank"
+    )
+    panels = {
+        name: {kind: 1000 * found["step_s"][kind] for kind in KINDS}
+        for name, found in results.items()
+    }
     common.draw_bars(path, f"{LAYERS} matrices of {WIDTH} x {WIDTH}, 2 ranks", "ms a step", panels)
 
 

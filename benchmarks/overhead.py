@@ -2,8 +2,9 @@
 
     python benchmarks/overhead.py
 
-Times a step of `fit` of examples/mnist.py's model with one process and one device, with the strategy and without, alternating
-in one run, and prints the ratio of the medians. Writes benchmarks/results/overhead.json and .png.
+Times a step of `fit` of examples/mnist.py's model with one process and one device, with the
+strategy and without, alternating in one run, and prints the ratio of the medians. Writes
+benchmarks/results/overhead.json and .png.
 """
 
 import argparse
@@ -27,11 +28,16 @@ EPOCHS = 2
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Times a step of fit with the strategy and without.")
+    parser = argparse.ArgumentParser(
+        description="Times a step of fit with the strategy and without."
+    )
     parser.add_argument("--batch-size", type=int, default=64)
     options = parser.parse_args()
     train, _ = mnist.load_images()
-    sides = {"strategy": tfdist.HierarchicalStrategy().scope, "plain": tf.distribute.get_strategy().scope}
+    sides = {
+        "strategy": tfdist.HierarchicalStrategy().scope,
+        "plain": tf.distribute.get_strategy().scope,
+    }
     models = {}
     for side, scope in sides.items():
         with scope():
@@ -40,12 +46,21 @@ def main() -> None:
     for repeat in range(REPEATS + 1):
         # Alternating, and in turn first, so that neither has the machine's better moments.
         for side in sorted(models, reverse=bool(repeat % 2)):
-            history = models[side].fit(*train, batch_size=options.batch_size, epochs=EPOCHS, verbose=0, callbacks=[StepTime()])
+            history = models[side].fit(
+                *train,
+                batch_size=options.batch_size,
+                epochs=EPOCHS,
+                verbose=0,
+                callbacks=[StepTime()],
+            )
             if repeat:
                 times_ms[side].append(1000 * statistics.median(history.history["step_time_s"]))
     medians_ms = {side: statistics.median(times) for side, times in times_ms.items()}
     ratio = medians_ms["strategy"] / medians_ms["plain"]
-    print(f"median step: strategy {medians_ms['strategy']:.3f} ms, plain {medians_ms['plain']:.3f} ms, ratio {ratio:.3f}")
+    print(
+        f"median step: strategy {medians_ms['strategy']:.3f} ms, plain {medians_ms['plain']:.3f} "
+        f"ms, ratio {ratio:.3f}"
+    )
     results = {"times_ms": times_ms, "medians_ms": medians_ms, "ratio": ratio}
     plot(results, common.write("overhead", results))
 
@@ -60,7 +75,12 @@ def plot(results: dict, path: pathlib.Path) -> None:
     figure, panel = plt.subplots(figsize=(6, 4), layout="constrained")
     for side, times_ms in results["times_ms"].items():
         panel.plot(range(1, len(times_ms) + 1), times_ms, marker="o", label=side)
-    panel.set(xlabel="repeat", ylabel="median step, ms", ylim=0, title=f"One process, one device: ratio {results['ratio']:.3f}")
+    panel.set(
+        xlabel="repeat",
+        ylabel="median step, ms",
+        ylim=0,
+        title=f"One process, one device: ratio {results['ratio']:.3f}",
+    )
     panel.legend()
     figure.savefig(path, dpi=120)
     plt.close(figure)

@@ -2,10 +2,11 @@
 
     sudo python benchmarks/overlap.py
 
-Two test hosts with one process each at 100 Mbit/s train a model of dense layers by `fit`, with a batch whose backward pass takes
-as long as the sum of its gradients. (At 1 Gbit/s both hosts' network needs a good part of the 2 cores that both compute on.)
-Three things are timed on both hosts at once: compute (each host trains alone), wire (the gradients are summed and nothing else),
-and a step of both. Compute and step take turns. Writes results/overlap.json and .png.
+Two test hosts with one process each at 100 Mbit/s train a model of dense layers by `fit`, with a
+batch whose backward pass takes as long as the sum of its gradients. (At 1 Gbit/s both hosts'
+network needs a good part of the 2 cores that both compute on.) Three things are timed on both hosts
+at once: compute (each host trains alone), wire (the gradients are summed and nothing else), and a
+step of both. Compute and step take turns. Writes results/overlap.json and .png.
 """
 
 import argparse
@@ -21,7 +22,9 @@ STEPS = 3
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Times a step of fit against its compute and its all-reduce.")
+    parser = argparse.ArgumentParser(
+        description="Times a step of fit against its compute and its all-reduce."
+    )
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()
@@ -33,11 +36,21 @@ def main() -> None:
     results["ratio"] = medians_s["step"] / max(medians_s["compute"], medians_s["wire"])
     results["gain"] = (medians_s["compute"] + medians_s["wire"]) / medians_s["step"]
     times = ", ".join(f"{name} {1000 * value:.0f} ms" for name, value in medians_s.items())
-    print(f"{times} (batch {results['batch_size']} a host, backward {1000 * results['backward_s']:.0f} ms)")
-    print(f"step / max(compute, wire) = {results['ratio']:.3f}; one after the other: {results['gain']:.2f} x as long as the step")
+    print(
+        f"{times} (batch {results['batch_size']} a host, backward "
+        f"{1000 * results['backward_s']:.0f} ms)"
+    )
+    print(
+        f"step / max(compute, wire) = {results['ratio']:.3f}; one after the other: "
+        f"{results['gain']:.2f} x as long as the step"
+    )
     path = common.write("overlap", results)
     title = f"A step of fit, 2 hosts at {RATE_MBIT} Mbit/s"
-    panels = {f"overlap saves {results['gain']:.2f} x": {name: 1000 * value for name, value in medians_s.items()}}
+    panels = {
+        f"overlap saves {results['gain']:.2f} x": {
+            name: 1000 * value for name, value in medians_s.items()
+        }
+    }
     common.draw_bars(path, title, "ms", panels)
 
 
@@ -49,7 +62,10 @@ def work(rounds: int) -> None:
     import tfdist
     from tfdist.callbacks import StepTime
 
-    together, alone = tfdist.HierarchicalStrategy(), tfdist.HierarchicalStrategy(communicator="local")
+    together, alone = (
+        tfdist.HierarchicalStrategy(),
+        tfdist.HierarchicalStrategy(communicator="local"),
+    )
 
     def build():
         layers = [keras.layers.Dense(UNITS, activation="relu") for _ in range(LAYERS)]
@@ -60,7 +76,9 @@ def work(rounds: int) -> None:
     def fit_s(model, rows: int) -> float:
         x, y = np.ones((rows * STEPS, UNITS), "float32"), np.ones((rows * STEPS, 1), "float32")
         return statistics.median(
-            model.fit(x, y, batch_size=rows, verbose=0, shuffle=False, callbacks=[StepTime()]).history["step_time_s"]
+            model.fit(
+                x, y, batch_size=rows, verbose=0, shuffle=False, callbacks=[StepTime()]
+            ).history["step_time_s"]
         )
 
     def forward_s(model, rows: int) -> float:
@@ -76,9 +94,16 @@ def work(rounds: int) -> None:
         distributed = build()
     with alone.scope():
         local = build()
-    gradients = [tf.Variable(tf.ones(variable.shape), trainable=False) for variable in local.trainable_variables]
+    gradients = [
+        tf.Variable(tf.ones(variable.shape), trainable=False)
+        for variable in local.trainable_variables
+    ]
     all_reduce_gradients = tf.function(
-        lambda: together.run(lambda: tf.distribute.get_replica_context().all_reduce("SUM", [g.read_value() for g in gradients]))
+        lambda: together.run(
+            lambda: tf.distribute.get_replica_context().all_reduce(
+                "SUM", [g.read_value() for g in gradients]
+            )
+        )
     )
 
     def wire_s() -> float:
@@ -100,7 +125,11 @@ def work(rounds: int) -> None:
         rows = max(16, round(rows * wire / backward / 16) * 16)
     times_s: dict[str, list[float]] = {"compute": [], "wire": [], "step": []}
     for number in range(rounds + 1):
-        measured = {"compute": agreed(fit_s(local, rows)), "wire": agreed(wire_s()), "step": agreed(fit_s(distributed, 2 * rows))}
+        measured = {
+            "compute": agreed(fit_s(local, rows)),
+            "wire": agreed(wire_s()),
+            "step": agreed(fit_s(distributed, 2 * rows)),
+        }
         if number:
             for name, value in measured.items():
                 times_s[name].append(value)

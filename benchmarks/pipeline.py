@@ -2,13 +2,15 @@
 
     python benchmarks/pipeline.py              about 10 minutes
 
-Speed: 8 equal layers on one device with one thread, and as 2 stages on 2 devices with one thread each, by each schedule with the
-same batches, alternating in one run; prints the median of 7 rates, and the ratio to one device.
-Schedules with micro-batches, each a quarter of a batch, are also measured with a larger one: the fewer rows a core has
-at a time, the fewer it does a second. Memory: 4 stages; prints the copies of weights that wait for a backward pass, and what the
-process takes at the most, also against "stale". Writes benchmarks/results/pipeline.json and .png.
+Speed: 8 equal layers on one device with one thread, and as 2 stages on 2 devices with one thread
+each, by each schedule with the same batches, alternating in one run; prints the median of 7 rates,
+and the ratio to one device. Schedules with micro-batches, each a quarter of a batch, are also
+measured with a larger one: the fewer rows a core has at a time, the fewer it does a second. Memory:
+4 stages; prints the copies of weights that wait for a backward pass, and what the process takes at
+the most, also against "stale". Writes benchmarks/results/pipeline.json and .png.
 
-Datasets are not tuned by tf.data: its tuning thread, where it happens to sleep, holds up the end of an epoch, on both sides.
+Datasets are not tuned by tf.data: its tuning thread, where it happens to sleep, holds up the end of
+an epoch, on both sides.
 """
 
 import argparse
@@ -50,11 +52,25 @@ def main() -> None:
         weights, waiting, peak = (found[name] / 2**20 for name in MEMORY)
         above = peak - memory["stale"]["peak_bytes"] / 2**20
         print(
-            f"{schedule:12} weights {weights:.0f} MiB, waiting copies {waiting:.0f}, process {peak:.0f}, {above:+.0f} against stale"
+            f"{schedule:12} weights {weights:.0f} MiB, waiting copies {waiting:.0f}, process "
+            f"{peak:.0f}, {above:+.0f} against stale"
         )
-    results = {"rows_per_s": rates, "medians": medians, "ratios": ratios, "memory_of_4_stages": memory}
-    results |= {f"batch_{LARGE_BATCH}": {"rows_per_s": large, "medians": large_medians, "ratios": large_ratios}}
-    path = common.write("pipeline", results, "one a device: intra-op 1, inter-op as many as devices")
+    results = {
+        "rows_per_s": rates,
+        "medians": medians,
+        "ratios": ratios,
+        "memory_of_4_stages": memory,
+    }
+    results |= {
+        f"batch_{LARGE_BATCH}": {
+            "rows_per_s": large,
+            "medians": large_medians,
+            "ratios": large_ratios,
+        }
+    }
+    path = common.write(
+        "pipeline", results, "one a device: intra-op 1, inter-op as many as devices"
+    )
     title = f"2 stages, batch {BATCH}: {ratios['spectrain']:.2f} x one device"
     common.draw_bars(path, title, "rows a second", {"one thread a device": medians})
 
@@ -98,7 +114,16 @@ def measure_memory(schedule: str) -> dict[str, float]:
 
 
 def start(side: str, stages: int, batch: int = BATCH) -> subprocess.Popen:
-    command = [sys.executable, __file__, "--side", side, "--stages", str(stages), "--batch", str(batch)]
+    command = [
+        sys.executable,
+        __file__,
+        "--side",
+        side,
+        "--stages",
+        str(stages),
+        "--batch",
+        str(batch),
+    ]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
@@ -124,7 +149,12 @@ def serve(side: str, devices: int, batch: int) -> None:
     for line in sys.stdin:
         if line.strip() == "memory":
             weight_bytes = 4 * sum(int(np.prod(weight.shape)) for weight in model.trainable_weights)
-            print(weight_bytes, watch.waiting_bytes, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, flush=True)
+            print(
+                weight_bytes,
+                watch.waiting_bytes,
+                1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss,
+                flush=True,
+            )
             continue
         model.fit(dataset, epochs=1, shuffle=False, verbose=0, callbacks=[watch])
         print(ROWS / watch.epoch_s, flush=True)
@@ -152,7 +182,8 @@ def build_model(side: str, devices: int, epoch_steps: int) -> keras.Model:
     model = keras.Sequential([keras.Input((WIDTH,)), *layers])
     if side != ONE:
         model = PipelineModel(model, devices, side, microbatches=4, balance="parameters")
-    steps = min(STEPS_AT_ONCE, epoch_steps) if devices <= 2 else 1  # memory is measured round by round
+    # Memory is measured round by round.
+    steps = min(STEPS_AT_ONCE, epoch_steps) if devices <= 2 else 1
     model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "mse", steps_per_execution=steps)
     return model
 

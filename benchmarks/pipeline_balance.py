@@ -1,9 +1,10 @@
-"""How evenly the default balance divides distilgpt2 into 2 stages; needs the extra `hub`, and downloads 350 MB.
+"""How evenly the default balance divides distilgpt2 into 2 stages; needs the extra `hub`, and
+downloads 350 MB.
 
     python benchmarks/pipeline_balance.py              about 2 minutes
 
-Prints the median time of each stage's forward and backward pass, the last with the loss, and the share of the heavier one.
-Writes benchmarks/results/pipeline_balance.json.
+Prints the median time of each stage's forward and backward pass, the last with the loss, and the
+share of the heavier one. Writes benchmarks/results/pipeline_balance.json.
 """
 
 import argparse
@@ -17,7 +18,9 @@ PRESET, REPEATS = "hf://distilbert/distilgpt2", 7
 def main() -> None:
     import common
 
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--samples", type=int, default=1, help="of a micro-batch")
     parser.add_argument("--length", type=int, default=128, help="tokens of a sample")
     arguments = parser.parse_args()
@@ -27,11 +30,16 @@ def main() -> None:
     for names, median_s in zip(layers, medians_s, strict=True):
         print(f"{names[0]} to {names[-1]}: {median_s:.2f} s")
     print(f"the heavier stage has {share:.1%} of the work")
-    common.write("pipeline_balance", {**vars(arguments), "layers": layers, "stage_s": times_s, "heaviest_share": share})
+    common.write(
+        "pipeline_balance",
+        {**vars(arguments), "layers": layers, "stage_s": times_s, "heaviest_share": share},
+    )
 
 
 def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float]]]:
-    """The layers and the times of each stage; stages take turns, so that other load slows both alike."""
+    """The layers and the times of each stage; stages take turns, so that other load slows both
+    alike.
+    """
     import keras
     import keras_hub
     import tensorflow as tf
@@ -45,12 +53,18 @@ def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float
     plain = keras_hub.models.GPT2CausalLM(keras_hub.models.GPT2Backbone.from_preset(PRESET))
     model = PipelineModel(plain, ["CPU:0"] * 2, "gpipe")
     model.compile("sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
-    tokens = tf.random.stateless_uniform((samples, length), (0, 0), 0, plain.backbone.vocabulary_size, tf.int32)
+    tokens = tf.random.stateless_uniform(
+        (samples, length), (0, 0), 0, plain.backbone.vocabulary_size, tf.int32
+    )
     batch = {"token_ids": tokens, "padding_mask": tf.ones_like(tokens)}, tokens, None
     build_metrics(model, batch)
     stages = Stages(model)
-    forward = tf.function(lambda: stages.forward(0, stages.enter(batch, 1.0), stages.read(0)), autograph=False)
-    backward = tf.function(lambda back, saved: stages.backward(0, back, saved, stages.read(0)), autograph=False)
+    forward = tf.function(
+        lambda: stages.forward(0, stages.enter(batch, 1.0), stages.read(0)), autograph=False
+    )
+    backward = tf.function(
+        lambda back, saved: stages.backward(0, back, saved, stages.read(0)), autograph=False
+    )
 
     @tf.function(autograph=False)
     def last(minibatch):
@@ -66,7 +80,10 @@ def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float
         last_s.append(time.perf_counter() - middle_s)
         backward(back, saved)
         first_s.append(time.perf_counter() - start_s - last_s[-1])
-    return [[layer.name for layer in part.model.layers] for part in model._hidden.cut.parts], [first_s[1:], last_s[1:]]
+    return [[layer.name for layer in part.model.layers] for part in model._hidden.cut.parts], [
+        first_s[1:],
+        last_s[1:],
+    ]
 
 
 if __name__ == "__main__":

@@ -3,9 +3,10 @@
     python benchmarks/pipeline_depth.py                       about 20 minutes
     python benchmarks/pipeline_depth.py text --seeds 3 4      a part; the file keeps the others
 
-Accuracy: the 8-layer network and both tasks of examples/ablations.py, against the plain model. Speed: both schedules take turns,
-an epoch each, with as many micro-batches as stages; the median of 7. Stages that share cores leave none idle during a flush, so
-one setting simulates a device for each stage: its passes sleep. Writes benchmarks/results/pipeline_depth.json.
+Accuracy: the 8-layer network and both tasks of examples/ablations.py, against the plain model.
+Speed: both schedules take turns, an epoch each, with as many micro-batches as stages; the median of
+7. Stages that share cores leave none idle during a flush, so one setting simulates a device for
+each stage: its passes sleep. Writes benchmarks/results/pipeline_depth.json.
 """
 
 import argparse
@@ -43,7 +44,9 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=range(5))
     options = parser.parse_args()
     tf.config.threading.set_intra_op_parallelism_threads(1)
-    tf.config.threading.set_inter_op_parallelism_threads(STAGES if SETTINGS.keys() & set(options.parts) else 1)
+    tf.config.threading.set_inter_op_parallelism_threads(
+        STAGES if SETTINGS.keys() & set(options.parts) else 1
+    )
     logical = [tf.config.LogicalDeviceConfiguration()] * STAGES
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], logical)
     for part in options.parts:
@@ -52,7 +55,11 @@ def main() -> None:
             continue
         task = ablations.TASKS[part]()
         for seed in options.seeds:
-            save(part, f"seed {seed}", {side: measure_accuracy(task, seed, side) for side in ("synchronous", "spectrain")})
+            save(
+                part,
+                f"seed {seed}",
+                {side: measure_accuracy(task, seed, side) for side in ("synchronous", "spectrain")},
+            )
 
 
 def save(section: str, key: str, found: dict) -> None:
@@ -62,14 +69,18 @@ def save(section: str, key: str, found: dict) -> None:
         path = common.RESULTS / "pipeline_depth.json"
         results = json.loads(path.read_text())["results"] if path.exists() else {}
         results.setdefault(section, {})[key] = found
-        common.write("pipeline_depth", {"results": results}, f"speed: intra-op 1, inter-op {STAGES}")
+        common.write(
+            "pipeline_depth", {"results": results}, f"speed: intra-op 1, inter-op {STAGES}"
+        )
 
 
 def measure_accuracy(task: ablations.Task, seed: int, side: str) -> float:
     keras.utils.set_random_seed(seed)
     model = ablations.network(task, STAGES - 1, width=128)
     if side == "spectrain":  # results do not depend on the devices, and one is the fastest
-        model = PipelineModel(model, ["CPU:0"] * STAGES, side, balance=[1] * STAGES, async_microbatches=STAGES)
+        model = PipelineModel(
+            model, ["CPU:0"] * STAGES, side, balance=[1] * STAGES, async_microbatches=STAGES
+        )
     ablations.annealed(task, ablations.momentum(0.01), ablations.BATCH // 2, model=model)
     return round(100 * model.evaluate(*task.test, batch_size=1000, verbose=0)[1], 2)
 
@@ -80,21 +91,33 @@ class Sleeping(keras.layers.Dense):
 
     def call(self, x: tf.Tensor) -> tf.Tensor:
         def delayed(tensor: tf.Tensor, seconds: float) -> tf.Tensor:
-            found = tf.numpy_function(lambda array: time.sleep(seconds) or array, [tensor], tensor.dtype, stateful=False)
+            found = tf.numpy_function(
+                lambda array: time.sleep(seconds) or array, [tensor], tensor.dtype, stateful=False
+            )
             return tf.ensure_shape(found, tensor.shape)
 
-        return tf.custom_gradient(lambda y: (delayed(y, FORWARD_S), lambda dy: delayed(dy, 2 * FORWARD_S)))(super().call(x))
+        return tf.custom_gradient(
+            lambda y: (delayed(y, FORWARD_S), lambda dy: delayed(dy, 2 * FORWARD_S))
+        )(super().call(x))
 
 
 def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bool) -> dict:
-    x, options = np.random.default_rng(0).normal(size=(batch * steps, width)).astype("float32"), tf.data.Options()
+    x, options = (
+        np.random.default_rng(0).normal(size=(batch * steps, width)).astype("float32"),
+        tf.data.Options(),
+    )
     options.autotune.enabled = False
     dataset = tf.data.Dataset.from_tensor_slices((x, x)).batch(batch).cache().with_options(options)
     models, watch = {}, Watch()
     for schedule, argument in (("gpipe", "microbatches"), ("spectrain", "async_microbatches")):
-        layers = [(Sleeping if sleeps else keras.layers.Dense)(width, activation="tanh") for _ in range(STAGES)]
+        layers = [
+            (Sleeping if sleeps else keras.layers.Dense)(width, activation="tanh")
+            for _ in range(STAGES)
+        ]
         plain = keras.Sequential([keras.Input((width,)), *layers])
-        models[schedule] = PipelineModel(plain, stages, schedule, balance=[STAGES // stages] * stages, **{argument: stages})
+        models[schedule] = PipelineModel(
+            plain, stages, schedule, balance=[STAGES // stages] * stages, **{argument: stages}
+        )
         models[schedule].compile(ablations.momentum(0.01), "mse")
         models[schedule].fit(dataset, shuffle=False, verbose=0)
     rates: dict[str, list[int]] = {schedule: [] for schedule in models}
@@ -103,8 +126,19 @@ def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bo
             models[schedule].fit(dataset, shuffle=False, verbose=0, callbacks=[watch])
             rates[schedule].append(round(len(x) / watch.epoch_s))
     ratio = statistics.median(rates["spectrain"]) / statistics.median(rates["gpipe"])
-    found = {"stages": stages, "width": width, "batch": batch, "samples_per_s": rates, "ratio": round(ratio, 3)}
-    return found | {"profile": {schedule: profile_fit(model, steps, dataset, epochs=4) for schedule, model in models.items()}}
+    found = {
+        "stages": stages,
+        "width": width,
+        "batch": batch,
+        "samples_per_s": rates,
+        "ratio": round(ratio, 3),
+    }
+    return found | {
+        "profile": {
+            schedule: profile_fit(model, steps, dataset, epochs=4)
+            for schedule, model in models.items()
+        }
+    }
 
 
 if __name__ == "__main__":

@@ -2,9 +2,10 @@
 
     sudo python benchmarks/pipeline_hosts.py              about 2 minutes
 
-Each host has one core, and one rank with two stages. The same batches go through the plain model in one process and through the
-pipeline, in turns. Prints the median time of a step, their ratio, how far the weights are apart,
-and what `tfdist plan --pipeline` predicts. Writes benchmarks/results/pipeline_hosts.json and .png.
+Each host has one core, and one rank with two stages. The same batches go through the plain model in
+one process and through the pipeline, in turns. Prints the median time of a step, their ratio, how
+far the weights are apart, and what `tfdist plan --pipeline` predicts. Writes
+benchmarks/results/pipeline_hosts.json and .png.
 """
 
 import argparse
@@ -24,7 +25,9 @@ def main() -> None:
     import hosts
 
     parser = argparse.ArgumentParser()
-    parser.add_argument("--worker", action="store_true", help="for the processes that this script starts")
+    parser.add_argument(
+        "--worker", action="store_true", help="for the processes that this script starts"
+    )
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     options = parser.parse_args()
     if options.worker:
@@ -33,11 +36,21 @@ def main() -> None:
     found = hosts.run_on_hosts(__file__, 1000, options.rounds)
     one_s, pipeline_s = (statistics.median(found[side]) for side in ("one_s", "pipeline_s"))
     print(f"one process      {1000 * one_s:.0f} ms a step")
-    print(f"4 stages         {1000 * pipeline_s:.0f} ms, {one_s / pipeline_s:.2f} x faster; weights {found['apart']:.1e} apart")
-    print(f"predicted        {1000 * found['predicted_s']:.0f} ms, {found['predicted_s'] / pipeline_s - 1:+.1%}")
+    print(
+        f"4 stages         {1000 * pipeline_s:.0f} ms, {one_s / pipeline_s:.2f} x faster; weights "
+        f"{found['apart']:.1e} apart"
+    )
+    print(
+        f"predicted        {1000 * found['predicted_s']:.0f} ms, "
+        f"{found['predicted_s'] / pipeline_s - 1:+.1%}"
+    )
     path = common.write("pipeline_hosts", found, "one core a host")
     title = f"4 stages on 2 hosts, 1 Gbit/s: {one_s / pipeline_s:.2f} x one process"
-    sides = {"one process": 1000 * one_s, "4 stages": 1000 * pipeline_s, "predicted": 1000 * found["predicted_s"]}
+    sides = {
+        "one process": 1000 * one_s,
+        "4 stages": 1000 * pipeline_s,
+        "predicted": 1000 * found["predicted_s"],
+    }
     common.draw_bars(path, title, "ms a step", {f"batch {BATCH}": sides})
 
 
@@ -58,8 +71,14 @@ def work(rounds: int) -> dict:
 
     def plain():
         keras.utils.set_random_seed(0)
-        layers = [keras.layers.Conv2D(WIDTH, 3, padding="same", activation="tanh") for _ in range(LAYERS)]
-        return compiled(keras.Sequential([keras.Input(SHAPE), *layers, keras.layers.Flatten(), keras.layers.Dense(10)]))
+        layers = [
+            keras.layers.Conv2D(WIDTH, 3, padding="same", activation="tanh") for _ in range(LAYERS)
+        ]
+        return compiled(
+            keras.Sequential(
+                [keras.Input(SHAPE), *layers, keras.layers.Flatten(), keras.layers.Dense(10)]
+            )
+        )
 
     def compiled(model):
         model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "mse")
@@ -74,7 +93,9 @@ def work(rounds: int) -> dict:
         with tfdist.HierarchicalStrategy(["CPU:0"], communicator="local").scope():
             alone = plain()
     random = np.random.default_rng(0)
-    data = tuple(random.normal(size=(BATCH * STEPS, *shape)).astype("float32") for shape in (SHAPE, (10,)))
+    data = tuple(
+        random.normal(size=(BATCH * STEPS, *shape)).astype("float32") for shape in (SHAPE, (10,))
+    )
     found: dict[str, list[float]] = {"one_s": [], "pipeline_s": []}
     for _ in range(rounds + 1):
         if alone is not None:
@@ -99,11 +120,16 @@ def work(rounds: int) -> dict:
 
 
 def step_s(model, x, y) -> float:
-    """The median time of a step; the first one of an epoch waits for the data, and the last one hands out weights."""
+    """The median time of a step.
+
+    The first one of an epoch waits for the data, and the last one hands out weights.
+    """
     import keras
 
     ends_s: list[float] = []
-    note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter()))
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter())
+    )
     model.fit(x, y, batch_size=BATCH, shuffle=False, verbose=0, callbacks=[note])
     return statistics.median(later - earlier for earlier, later in itertools.pairwise(ends_s[:-1]))
 

@@ -3,9 +3,10 @@
     sudo make bench-quick                                  about 5 minutes
     sudo .venv/bin/python benchmarks/quick.py --record     keeps what was measured as what later runs are compared with
 
-Each headline says how many times as fast we are as what stands beside it. All are measured in turns, two or three times, and shown
-with half of the spread, and with what was recorded last. One that is lower by more than that has fallen, and the exit code is 1.
-Without root, only the small step is measured. Other machines have other ratios: record on yours first.
+Each headline says how many times as fast we are as what stands beside it. All are measured in
+turns, two or three times, and shown with half of the spread, and with what was recorded last. One
+that is lower by more than that has fallen, and the exit code is 1. Without root, only the small
+step is measured. Other machines have other ratios: record on yours first.
 """
 
 import argparse
@@ -26,7 +27,9 @@ RECORD = "quick"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compares the headlines of the benchmarks with what was recorded last.")
+    parser = argparse.ArgumentParser(
+        description="Compares the headlines of the benchmarks with what was recorded last."
+    )
     parser.add_argument("--record", action="store_true", help="keep the results")
     options = parser.parse_args()
     headlines = {"a small step over MPI, beside Keras on one process": small_step}
@@ -47,7 +50,9 @@ def main() -> None:
     if options.record:
         medians = {name: statistics.median(ratios) for name, ratios in found.items()}
         path = common.write(RECORD, {"ratios": found, "medians": medians})
-        common.draw_bars(path, "How many times as fast as what stands beside it", "x", {"headlines": medians})
+        common.draw_bars(
+            path, "How many times as fast as what stands beside it", "x", {"headlines": medians}
+        )
     elif fallen:
         sys.exit(f"Slower than recorded, by more than the noise: {'; '.join(fallen)}.")
 
@@ -66,20 +71,31 @@ def compare(found: dict[str, list[float]], before: dict[str, float]) -> list[str
     """Prints all headlines; returns those that have fallen."""
     fallen = []
     for name, ratios in found.items():
-        now, noise, then = statistics.median(ratios), (max(ratios) - min(ratios)) / 2, before.get(name)
-        print(f"{name:62} {now:6.2f} x +- {noise:.2f}", f"(recorded: {then:.2f})" if then else "(not recorded)")
+        now, noise, then = (
+            statistics.median(ratios),
+            (max(ratios) - min(ratios)) / 2,
+            before.get(name),
+        )
+        print(
+            f"{name:62} {now:6.2f} x +- {noise:.2f}",
+            f"(recorded: {then:.2f})" if then else "(not recorded)",
+        )
         if then is not None and now < then - noise:
             fallen.append(name)
     return fallen
 
 
 def small_step() -> float:
-    keras_ms, ours_ms = (small_steps.run(side, pathlib.Path(sys.executable)) for side in ("keras", "tfdist-mpi"))
+    keras_ms, ours_ms = (
+        small_steps.run(side, pathlib.Path(sys.executable)) for side in ("keras", "tfdist-mpi")
+    )
     return keras_ms / ours_ms
 
 
 def host_sum() -> float:
-    found = allreduce.run_sides(allreduce.__file__, ["tfdist-mpi", "horovod"], None, rounds=1, count=1)
+    found = allreduce.run_sides(
+        allreduce.__file__, ["tfdist-mpi", "horovod"], None, rounds=1, count=1
+    )
     ours_s, horovod_s = (statistics.median(values["times_s"]) for values in found.values())
     return horovod_s / ours_s
 

@@ -2,8 +2,9 @@
 
     sudo python benchmarks/sharded_hosts.py       about 4 minutes
 
-Two test hosts at 1 Gbit/s train weights of the shapes of ResNet-50's, 102 MB, by Adam, with `shard_optimizer=True` and without, in
-turns, with a gradient that costs next to nothing to compute. Writes benchmarks/results/sharded_hosts.json and .png.
+Two test hosts at 1 Gbit/s train weights of the shapes of ResNet-50's, 102 MB, by Adam, with
+`shard_optimizer=True` and without, in turns, with a gradient that costs next to nothing to compute.
+Writes benchmarks/results/sharded_hosts.json and .png.
 """
 
 import argparse
@@ -26,10 +27,18 @@ def main() -> None:
         return
     results = hosts.run_on_hosts(__file__, options.rate, options.rounds)
     path = common.write("sharded_hosts", {"rate_mbit": options.rate, **results}, "one a rank")
-    medians = {what: {side: statistics.median(found) for side, found in sides.items()} for what, sides in results.items()}
-    common.draw_bars(path, f"102 MB of weights by Adam, 2 hosts at {options.rate} Mbit/s", "a step", medians)
+    medians = {
+        what: {side: statistics.median(found) for side, found in sides.items()}
+        for what, sides in results.items()
+    }
+    common.draw_bars(
+        path, f"102 MB of weights by Adam, 2 hosts at {options.rate} Mbit/s", "a step", medians
+    )
     for what, sides in medians.items():
-        print(f"{what}: plain {sides['plain']:.2f}, sharded {sides['sharded']:.2f}: {sides['sharded'] / sides['plain']:.3f} x")
+        print(
+            f"{what}: plain {sides['plain']:.2f}, sharded {sides['sharded']:.2f}: "
+            f"{sides['sharded'] / sides['plain']:.3f} x"
+        )
 
 
 def work(rounds: int) -> None:
@@ -39,7 +48,9 @@ def work(rounds: int) -> None:
     import tfdist
 
     class Ends(keras.callbacks.Callback):
-        """When each step has ended, and what was sent by then; `fit` itself also exchanges when it ends."""
+        """When each step has ended, and what was sent by then; `fit` itself also exchanges when it
+        ends.
+        """
 
         def on_train_begin(self, logs=None):
             self.ends = []

@@ -6,7 +6,8 @@ gpt2      distilgpt2 with Adam, replicated and with `shard_weights`; needs .venv
 table     A 2M x 64 embedding table under an MLP with SGD, replicated and with either kind of sharding.
 pytorch   A model of distilgpt2's shapes with DDP and with FSDP, over Gloo; needs .venv-peers.
 
-The sides of a case take their steps in turn, in the same processes. Each ratio is the median over the turns, with its range.
+The sides of a case take their steps in turn, in the same processes. Each ratio is the median over
+the turns, with its range.
 """
 
 import argparse
@@ -25,7 +26,9 @@ BATCH, LENGTH, VOCABULARY = 2, 64, 50257
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Step time with sharded weights, over replicated training.")
+    parser = argparse.ArgumentParser(
+        description="Step time with sharded weights, over replicated training."
+    )
     parser.add_argument("cases", nargs="*", default=list(ENVIRONMENTS))
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -38,15 +41,26 @@ def main() -> None:
         programs = ROOT / ENVIRONMENTS[case] / "bin"
         launcher = [programs / "tfdist", "run", "-np", "2"]
         if case == "pytorch":
-            launcher = [programs / "torchrun", "--master-addr", "127.0.0.1", "--nproc-per-node", "2"]
-        done = subprocess.run([*launcher, __file__, "--worker", case], stdout=subprocess.PIPE, text=True, check=True)
+            launcher = [
+                programs / "torchrun",
+                "--master-addr",
+                "127.0.0.1",
+                "--nproc-per-node",
+                "2",
+            ]
+        done = subprocess.run(
+            [*launcher, __file__, "--worker", case], stdout=subprocess.PIPE, text=True, check=True
+        )
         cases[case] = common.told(done.stdout)
         print(case, cases[case], flush=True)
         common.write("sharded_steps", {"cases": cases})
 
 
 def compare(steps: dict, turns: int) -> dict:
-    """Times steps that return their loss; the first side is the baseline, and the first turn a warm-up."""
+    """Times steps that return their loss.
+
+    The first side is the baseline, and the first turn a warm-up.
+    """
     seconds, losses = {name: [] for name in steps}, {}
     for _ in range(1 + turns):
         for name, step in steps.items():
@@ -58,7 +72,12 @@ def compare(steps: dict, turns: int) -> dict:
         ratios = [ours / theirs for ours, theirs in zip(times, baseline, strict=True)]
         ratio, lowest, highest = (round(pick(ratios), 2) for pick in (statistics.median, min, max))
         step_ms = round(1000 * statistics.median(times), 1)
-        results[name] = {"step_ms": step_ms, "ratio": ratio, "range": [lowest, highest], "last_loss": losses[name]}
+        results[name] = {
+            "step_ms": step_ms,
+            "ratio": ratio,
+            "range": [lowest, highest],
+            "last_loss": losses[name],
+        }
     return results
 
 
@@ -71,7 +90,9 @@ def keras_steps(build, modes: list[str], x, y) -> dict:
     for mode in ("replicated", *modes):
         with tfdist.HierarchicalStrategy(**({mode: True} if mode in modes else {})).scope():
             keras.utils.set_random_seed(0)
-            steps[mode] = functools.partial(lambda model: model.train_on_batch(x, y, return_dict=True)["loss"], build())
+            steps[mode] = functools.partial(
+                lambda model: model.train_on_batch(x, y, return_dict=True)["loss"], build()
+            )
     return steps
 
 
@@ -81,7 +102,9 @@ def gpt2() -> dict:
     import numpy as np
 
     def build():
-        model = keras_hub.models.GPT2CausalLM(keras_hub.models.Backbone.from_preset("hf://distilbert/distilgpt2", dropout=0.0))
+        model = keras_hub.models.GPT2CausalLM(
+            keras_hub.models.Backbone.from_preset("hf://distilbert/distilgpt2", dropout=0.0)
+        )
         loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(optimizer=keras.optimizers.Adam(1e-5), loss=loss, weighted_metrics=None)
         return model
@@ -96,13 +119,22 @@ def table() -> dict:
     import numpy as np
 
     def build():
-        layers = [keras.layers.Embedding(2_000_000, 64), keras.layers.Flatten(), keras.layers.Dense(256, "relu")]
-        model = keras.Sequential([keras.Input((16,), dtype="int32"), *layers, keras.layers.Dense(1)])
+        layers = [
+            keras.layers.Embedding(2_000_000, 64),
+            keras.layers.Flatten(),
+            keras.layers.Dense(256, "relu"),
+        ]
+        model = keras.Sequential(
+            [keras.Input((16,), dtype="int32"), *layers, keras.layers.Dense(1)]
+        )
         model.compile("sgd", "mse")
         return model
 
     random = np.random.default_rng(0)
-    x, y = random.integers(0, 2_000_000, (1024, 16), "int32"), random.normal(size=(1024, 1)).astype("float32")
+    x, y = (
+        random.integers(0, 2_000_000, (1024, 16), "int32"),
+        random.normal(size=(1024, 1)).astype("float32"),
+    )
     return compare(keras_steps(build, ["shard_optimizer", "shard_weights"], x, y), 11)
 
 
@@ -116,8 +148,19 @@ def pytorch() -> dict:
         def __init__(self):
             super().__init__()
             torch.manual_seed(0)
-            self.tokens, self.positions = (nn.Parameter(0.02 * torch.randn(rows, 768)) for rows in (VOCABULARY, 1024))
-            block = functools.partial(nn.TransformerEncoderLayer, 768, 12, 3072, 0.0, "gelu", batch_first=True, norm_first=True)
+            self.tokens, self.positions = (
+                nn.Parameter(0.02 * torch.randn(rows, 768)) for rows in (VOCABULARY, 1024)
+            )
+            block = functools.partial(
+                nn.TransformerEncoderLayer,
+                768,
+                12,
+                3072,
+                0.0,
+                "gelu",
+                batch_first=True,
+                norm_first=True,
+            )
             self.blocks, self.norm = nn.ModuleList(block() for _ in range(6)), nn.LayerNorm(768)
 
         def forward(self, x):
@@ -128,17 +171,28 @@ def pytorch() -> dict:
 
     def step(model, optimizer):
         optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+        loss = nn.functional.cross_entropy(
+            model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten()
+        )
         loss.backward()
         optimizer.step()
         return loss.detach()
 
     torch.distributed.init_process_group("gloo")
-    mesh, models = init_device_mesh("cpu", (2,)), {"DDP": nn.parallel.DistributedDataParallel(Model()), "FSDP": Model()}
+    mesh, models = (
+        init_device_mesh("cpu", (2,)),
+        {"DDP": nn.parallel.DistributedDataParallel(Model()), "FSDP": Model()},
+    )
     for module in (*models["FSDP"].blocks, models["FSDP"]):
         fully_shard(module, mesh=mesh)
     tokens = torch.randint(VOCABULARY, (BATCH, LENGTH + 1))[torch.distributed.get_rank() :: 2]
-    results = compare({name: functools.partial(step, m, torch.optim.Adam(m.parameters(), 1e-5)) for name, m in models.items()}, 7)
+    results = compare(
+        {
+            name: functools.partial(step, m, torch.optim.Adam(m.parameters(), 1e-5))
+            for name, m in models.items()
+        },
+        7,
+    )
     torch.distributed.destroy_process_group()
     return results
 

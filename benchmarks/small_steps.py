@@ -4,9 +4,10 @@
     python benchmarks/small_steps.py --keras-2 .venv-addons/bin/python        with Horovod's own optimizer, which needs Keras 2
     python benchmarks/small_steps.py --torch .venv-peers/bin/python                 with PyTorch's DistributedDataParallel
 
-A network of 4,800 weights, whose step takes less than a message, on this machine: rows of 64 numbers, a batch of 32 for all
-together. Each side is started in turn, and times 1,200 steps of `fit`, or of a loop where there is no `fit`, after others that
-trace it. "keras-twice" are two processes that train half a batch each and exchange nothing: what the machine gives to two at once.
+A network of 4,800 weights, whose step takes less than a message, on this machine: rows of 64
+numbers, a batch of 32 for all together. Each side is started in turn, and times 1,200 steps of
+`fit`, or of a loop where there is no `fit`, after others that trace it. "keras-twice" are two
+processes that train half a batch each and exchange nothing: what the machine gives to two at once.
 Prints the median of the rounds. Writes benchmarks/results/small_steps.json and .png.
 """
 
@@ -56,9 +57,13 @@ def main() -> None:
             found[side].append(run(side, pythons.get(side) or pathlib.Path(sys.executable)))
     medians_ms = {side: statistics.median(times) for side, times in found.items()}
     for side, median_ms in medians_ms.items():
-        print(f"{side:18} {median_ms:6.2f} ms, {median_ms / medians_ms[sides[0]]:5.2f} x {sides[0]}")
+        print(
+            f"{side:18} {median_ms:6.2f} ms, {median_ms / medians_ms[sides[0]]:5.2f} x {sides[0]}"
+        )
     path = common.write("small_steps", {"medians_ms": medians_ms, "times_ms": found})
-    common.draw_bars(path, "A step of 4,800 weights, 2 processes", "ms", {f"{os.cpu_count()} cores": medians_ms})
+    common.draw_bars(
+        path, "A step of 4,800 weights, 2 processes", "ms", {f"{os.cpu_count()} cores": medians_ms}
+    )
 
 
 def run(side: str, python: pathlib.Path) -> float:
@@ -72,13 +77,15 @@ def run(side: str, python: pathlib.Path) -> float:
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     }
     command = [*STARTS[side], str(python), __file__, "--worker", side]
-    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)
+    done = subprocess.run(
+        command, env=environ, capture_output=True, text=True, timeout=300, check=False
+    )
     if "RESULT " not in done.stdout:
         sys.exit(f"{side} has failed:\n{done.stderr[-2000:]}")
     return common.told(done.stdout)
 
 
-# In the processes -----------------------------------------------------------------------------------------------------------
+# In the processes ---------------------------------------------------------------------------------
 
 
 def work(side: str) -> None:
@@ -103,14 +110,18 @@ def make_fit(side):
     rank, batch, scope, wrap = 0, BATCH, contextlib.nullcontext(), lambda optimizer: optimizer
     if side == "mirrored":
         devices = [tf.config.LogicalDeviceConfiguration()] * 2
-        tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], devices)
+        tf.config.set_logical_device_configuration(
+            tf.config.list_physical_devices("CPU")[0], devices
+        )
         scope = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]).scope()
     elif side.startswith("tfdist"):
         import tfdist
 
         if side == "tfdist-tensorflow":
             set_cluster()
-        strategy = tfdist.HierarchicalStrategy(communicator=side.partition("-")[2].replace("tensorflow", "tcp"))
+        strategy = tfdist.HierarchicalStrategy(
+            communicator=side.partition("-")[2].replace("tensorflow", "tcp")
+        )
         rank, scope = strategy.rank, strategy.scope()
     elif side == "keras-twice":
         rank, batch = int(os.environ["OMPI_COMM_WORLD_RANK"]), BATCH // 2
@@ -120,8 +131,13 @@ def make_fit(side):
         hvd.init()
         rank, batch, wrap = hvd.rank(), BATCH // hvd.size(), hvd.DistributedOptimizer
     with scope:
-        model = keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "relu"), keras.layers.Dense(CLASSES)])
-        model.compile(wrap(keras.optimizers.SGD(0.01)), keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+        model = keras.Sequential(
+            [keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "relu"), keras.layers.Dense(CLASSES)]
+        )
+        model.compile(
+            wrap(keras.optimizers.SGD(0.01)),
+            keras.losses.SparseCategoricalCrossentropy(from_logits=True),
+        )
     data = tf.data.Dataset.from_tensor_slices(rows()).repeat().batch(batch, drop_remainder=True)
     return lambda: model.fit(data, steps_per_epoch=STEPS, verbose=0), rank
 
@@ -133,7 +149,10 @@ def make_multiworker(side):
     rank = set_cluster()
     strategy = tf.distribute.MultiWorkerMirroredStrategy()
     with strategy.scope():
-        weights = [tf.Variable(tf.random.stateless_normal(shape, [1, 2]) / 8) for shape in ((WIDTH, WIDTH), (WIDTH, CLASSES))]
+        weights = [
+            tf.Variable(tf.random.stateless_normal(shape, [1, 2]) / 8)
+            for shape in ((WIDTH, WIDTH), (WIDTH, CLASSES))
+        ]
         biases = [tf.Variable(tf.zeros([length])) for length in (WIDTH, CLASSES)]
     variables = [*weights, *biases]
     data = tf.data.Dataset.from_tensor_slices(rows()).repeat().batch(BATCH, drop_remainder=True)
@@ -143,7 +162,9 @@ def make_multiworker(side):
         with tf.GradientTape() as tape:
             logits = tf.nn.relu(x @ weights[0] + biases[0]) @ weights[1] + biases[1]
             loss = tf.reduce_sum(tf.nn.sparse_softmax_cross_entropy_with_logits(y, logits)) / BATCH
-        gradients = tf.distribute.get_replica_context().all_reduce("SUM", tape.gradient(loss, variables))
+        gradients = tf.distribute.get_replica_context().all_reduce(
+            "SUM", tape.gradient(loss, variables)
+        )
         for variable, gradient in zip(variables, gradients, strict=True):
             variable.assign_sub(0.01 * gradient)
         return loss
@@ -157,13 +178,18 @@ def make_ddp(side):
     import torch
 
     rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
-    torch.distributed.init_process_group("gloo", init_method=f"tcp://127.0.0.1:{PORT}", rank=rank, world_size=2)
+    torch.distributed.init_process_group(
+        "gloo", init_method=f"tcp://127.0.0.1:{PORT}", rank=rank, world_size=2
+    )
     torch.set_num_threads(1)
     layers = [torch.nn.Linear(WIDTH, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, CLASSES)]
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
     optimizer, loss_of = torch.optim.SGD(model.parameters(), 0.01), torch.nn.CrossEntropyLoss()
     x, y = (torch.from_numpy(part) for part in rows())
-    parts = [(x[at : at + BATCH // 2], y[at : at + BATCH // 2].long()) for at in range(0, len(x), BATCH // 2)]
+    parts = [
+        (x[at : at + BATCH // 2], y[at : at + BATCH // 2].long())
+        for at in range(0, len(x), BATCH // 2)
+    ]
 
     def steps():
         for number in range(STEPS):
@@ -182,7 +208,9 @@ def set_cluster() -> int:
     """Has mpirun do what starts jobs by TF_CONFIG; returns the rank."""
     rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", "0"))
     workers = [f"127.0.0.1:{PORT + 1 + number}" for number in range(2)]
-    os.environ["TF_CONFIG"] = json.dumps({"cluster": {"worker": workers}, "task": {"type": "worker", "index": rank}})
+    os.environ["TF_CONFIG"] = json.dumps(
+        {"cluster": {"worker": workers}, "task": {"type": "worker", "index": rank}}
+    )
     return rank
 
 
@@ -190,7 +218,9 @@ def rows():
     import numpy as np
 
     generator = np.random.default_rng(0)
-    return generator.normal(size=(3200, WIDTH)).astype("float32"), generator.integers(0, CLASSES, 3200).astype("int32")
+    return generator.normal(size=(3200, WIDTH)).astype("float32"), generator.integers(
+        0, CLASSES, 3200
+    ).astype("int32")
 
 
 if __name__ == "__main__":

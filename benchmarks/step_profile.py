@@ -2,8 +2,9 @@
 
     tfdist run -np 2 python benchmarks/step_profile.py          about 2 minutes
 
-Trains the models of `fit.py` with one thread a rank, and records an epoch by TensorFlow's profiler. Prints, for each kind of
-thread of rank 0, the operations that took longest, in milliseconds a step without what they called. Waiting counts as time.
+Trains the models of `fit.py` with one thread a rank, and records an epoch by TensorFlow's profiler.
+Prints, for each kind of thread of rank 0, the operations that took longest, in milliseconds a step
+without what they called. Waiting counts as time.
 """
 
 import argparse
@@ -50,21 +51,37 @@ class Profile(keras.callbacks.Callback):
         self.cpu_s.append(time.process_time() - self._start_cpu_s)
         if epoch == self._epoch:
             tf.profiler.experimental.stop()
-            self.trace = xplane_pb2.XSpace.FromString(next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes())
+            self.trace = xplane_pb2.XSpace.FromString(
+                next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes()
+            )
 
     def summary(self, steps: int) -> dict[str, object]:
-        """Milliseconds a step: on the clock, of this process's CPU time, and by operation. An epoch has `steps`."""
+        """Milliseconds a step: on the clock, of this process's CPU time, and by operation.
+
+        An epoch has `steps`.
+        """
         _, *plain_ms, profiled_ms = (round(1000 * epoch_s / steps, 1) for epoch_s in self.epochs_s)
         cpu_ms = round(1000 * statistics.median(self.cpu_s[1:-1]) / steps, 1)
         threads = {
-            thread: {operation: round(ms / steps, 2) for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]}
+            thread: {
+                operation: round(ms / steps, 2)
+                for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]
+            }
             for thread, times in self_times_ms(self.trace).items()
         }
-        return {"step_ms": statistics.median(plain_ms), "cpu_ms": cpu_ms, "profiled_step_ms": profiled_ms, **threads}
+        return {
+            "step_ms": statistics.median(plain_ms),
+            "cpu_ms": cpu_ms,
+            "profiled_step_ms": profiled_ms,
+            **threads,
+        }
 
 
 def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
-    """By kind of thread and of operation. Python calls keep their names, which tell the barrier from the all-reduce."""
+    """By kind of thread and of operation.
+
+    Python calls keep their names, which tell the barrier from the all-reduce.
+    """
     found = collections.defaultdict(collections.Counter)
     for plane in trace.planes:
         for line in plane.lines:
@@ -72,7 +89,11 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
             for event in sorted(line.events, key=lambda each: (each.offset_ps, -each.duration_ps)):
                 name = plane.event_metadata[event.metadata_id].name
                 name = re.sub(r"[._]\d+", "", name.rpartition("/" if "PyFunc" in name else ":")[2])
-                callers = [(end_ps, caller) for end_ps, caller in callers if end_ps >= event.offset_ps + event.duration_ps]
+                callers = [
+                    (end_ps, caller)
+                    for end_ps, caller in callers
+                    if end_ps >= event.offset_ps + event.duration_ps
+                ]
                 times[name] += event.duration_ps / 1e9
                 if callers:
                     times[callers[-1][1]] -= event.duration_ps / 1e9
@@ -86,7 +107,9 @@ def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
     return profile_fit(model, STEPS[name], *samples(name), BATCHES[name])
 
 
-def profile_fit(model: keras.Model, steps: int, *data: object, epochs: int = EPOCHS) -> dict[str, object]:
+def profile_fit(
+    model: keras.Model, steps: int, *data: object, epochs: int = EPOCHS
+) -> dict[str, object]:
     with tempfile.TemporaryDirectory() as folder:
         recorded = Profile(folder, epochs)
         model.fit(*data, epochs=epochs + 1, shuffle=False, verbose=0, callbacks=[recorded])
@@ -95,13 +118,17 @@ def profile_fit(model: keras.Model, steps: int, *data: object, epochs: int = EPO
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Profiles the steps of `fit`.")
-    parser.add_argument("--models", nargs="+", choices=BATCHES, help="only these; nothing is written then")
+    parser.add_argument(
+        "--models", nargs="+", choices=BATCHES, help="only these; nothing is written then"
+    )
     parser.add_argument("--no-xla", action="store_true", help="nothing is written then")
     options = parser.parse_args()
     tf.config.threading.set_intra_op_parallelism_threads(1)
     tf.config.threading.set_inter_op_parallelism_threads(1)
     strategy = tfdist.distribute()
-    found = {name: profile(name, jit_compile=not options.no_xla) for name in options.models or BATCHES}
+    found = {
+        name: profile(name, jit_compile=not options.no_xla) for name in options.models or BATCHES
+    }
     if strategy.is_chief:
         pprint.pp(found)
         if not options.models and not options.no_xla:

@@ -2,9 +2,10 @@
 
     python benchmarks/stragglers.py            about 3 minutes
 
-Four ranks train a small model; each sleeps before each step, for a time that is drawn anew: 40 ms in the mean, exponentially
-distributed, so that in every step another rank is the slowest. Steps a second are measured in turns: exchanging in every step, and
-with up to 3 steps of staleness. A second pair has one rank that is always slower: there staleness cannot help.
+Four ranks train a small model; each sleeps before each step, for a time that is drawn anew: 40 ms
+in the mean, exponentially distributed, so that in every step another rank is the slowest. Steps a
+second are measured in turns: exchanging in every step, and with up to 3 steps of staleness. A
+second pair has one rank that is always slower: there staleness cannot help.
 
 Writes benchmarks/results/stragglers.json and .png.
 """
@@ -27,15 +28,30 @@ def main() -> None:
     if parser.parse_args().worker:
         work()
         return
-    environ = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "2", "TF_NUM_INTRAOP_THREADS": "1", "TF_NUM_INTEROP_THREADS": "1"}
+    environ = {
+        **os.environ,
+        "TF_CPP_MIN_LOG_LEVEL": "2",
+        "TF_NUM_INTRAOP_THREADS": "1",
+        "TF_NUM_INTEROP_THREADS": "1",
+    }
     start = ["tfdist", "run", "-np", str(RANKS), "--launcher", "mpirun", __file__, "--worker"]
-    output = subprocess.run(start, env=environ, stdout=subprocess.PIPE, text=True, check=True).stdout
+    output = subprocess.run(
+        start, env=environ, stdout=subprocess.PIPE, text=True, check=True
+    ).stdout
     steps_per_s = common.told(output)
-    medians = {kind: {side: statistics.median(found) for side, found in sides.items()} for kind, sides in steps_per_s.items()}
-    path = common.write("stragglers", {"steps_per_s": steps_per_s, "sleep_s": SLEEP_S, "ranks": RANKS}, "one a rank")
+    medians = {
+        kind: {side: statistics.median(found) for side, found in sides.items()}
+        for kind, sides in steps_per_s.items()
+    }
+    path = common.write(
+        "stragglers", {"steps_per_s": steps_per_s, "sleep_s": SLEEP_S, "ranks": RANKS}, "one a rank"
+    )
     common.draw_bars(path, f"{RANKS} ranks, of which some are slow", "steps a second", medians)
     for kind, median in medians.items():
-        print(f"{kind}: {', '.join(f'{side} {value:.1f} steps/s' for side, value in median.items())}", end="; ")
+        print(
+            f"{kind}: {', '.join(f'{side} {value:.1f} steps/s' for side, value in median.items())}",
+            end="; ",
+        )
         print(f"{median[SIDES[1]] / median[SIDES[0]]:.2f} x")
 
 
@@ -55,7 +71,10 @@ def work() -> None:
         def on_train_batch_begin(self, batch, logs=None):
             time.sleep(self.draw_s())
 
-    strategies = [tfdist.HierarchicalStrategy(["CPU:0"], sync=sync) for sync in (None, tfdist.sync.BoundedStaleness(3))]
+    strategies = [
+        tfdist.HierarchicalStrategy(["CPU:0"], sync=sync)
+        for sync in (None, tfdist.sync.BoundedStaleness(3))
+    ]
     rank, rng = strategies[0].rank, np.random.default_rng(strategies[0].rank)
     kinds = {
         "each slow at random": lambda: rng.exponential(SLEEP_S),
@@ -65,7 +84,11 @@ def work() -> None:
     models = []
     for strategy in strategies:
         with strategy.scope():
-            models.append(keras.Sequential([keras.Input((32,)), keras.layers.Dense(32), keras.layers.Dense(1)]))
+            models.append(
+                keras.Sequential(
+                    [keras.Input((32,)), keras.layers.Dense(32), keras.layers.Dense(1)]
+                )
+            )
             models[-1].compile("sgd", "mse")
     found = {kind: {side: [] for side in SIDES} for kind in kinds}
     for number in range(ROUNDS + 1):

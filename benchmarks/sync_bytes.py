@@ -2,9 +2,9 @@
 
     sudo python benchmarks/sync_bytes.py       about 6 minutes
 
-Two test hosts at 100 Mbit/s train weights of the shapes of ResNet-50's, 102 MB, with a gradient that costs next to nothing to
-compute. Bytes a step are those that leave a host, by its network interface; steps take turns. Writes
-benchmarks/results/sync_bytes.json and .png.
+Two test hosts at 100 Mbit/s train weights of the shapes of ResNet-50's, 102 MB, with a gradient
+that costs next to nothing to compute. Bytes a step are those that leave a host, by its network
+interface; steps take turns. Writes benchmarks/results/sync_bytes.json and .png.
 """
 
 import argparse
@@ -27,10 +27,15 @@ def main() -> None:
         work(options.rounds)
         return
     results = hosts.run_on_hosts(__file__, RATE_MBIT, options.rounds)
-    medians = {what: {side: statistics.median(found) for side, found in sides.items()} for what, sides in results.items()}
+    medians = {
+        what: {side: statistics.median(found) for side, found in sides.items()}
+        for what, sides in results.items()
+    }
     path = common.write("sync_bytes", {"rate_mbit": RATE_MBIT, **results}, "one a rank")
     common.draw_bars(path, f"102 MB of weights, 2 hosts at {RATE_MBIT} Mbit/s", "a step", medians)
-    (plain_mb, rare_mb), (plain_s, rare_s) = (list(medians[what].values()) for what in ("MB", "seconds"))
+    (plain_mb, rare_mb), (plain_s, rare_s) = (
+        list(medians[what].values()) for what in ("MB", "seconds")
+    )
     print(f"every step {plain_mb:.1f} MB, {plain_s:.2f} s; DiLoCo {rare_mb:.2f} MB, {rare_s:.3f} s")
     print(f"1/{plain_mb / rare_mb:.1f} of the bytes, {plain_s / rare_s:.1f} x the rate")
 

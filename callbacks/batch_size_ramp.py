@@ -17,7 +17,8 @@ _MEASURED = ("plateau", "noise_scale", "ranks")
 
 
 class BatchSizeRamp(RateFactor):
-    """Increases the global batch size instead of decaying the learning rate: the same noise scale in fewer, larger updates.
+    """Increases the global batch size instead of decaying the learning rate: the same noise scale
+    in fewer, larger updates.
 
     ```
     f: what the schedule multiplies the rate by          B_0: the first batch
@@ -25,30 +26,37 @@ class BatchSizeRamp(RateFactor):
     rate = base * f * B / B_0                            so once B has reached its limit, the rate falls
     ```
 
-    `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` a dataset from `tfdist.data.rampable`.
-    Beyond that size, and always with `mode="accumulate"`, gradients are accumulated, which needs
-    `tfdist.optimizers.GradientAccumulation`. The steps per epoch, the progress bar and `LearningRateScaling` follow. The first
-    epoch has the initial size, and so has the next `fit`. `logs["batch_size"]` is the epoch's batch size.
+    `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` a dataset
+    from `tfdist.data.rampable`. Beyond that size, and always with `mode="accumulate"`, gradients
+    are accumulated, which needs `tfdist.optimizers.GradientAccumulation`. The steps per epoch, the
+    progress bar and `LearningRateScaling` follow. The first epoch has the initial size, and so has
+    the next `fit`. `logs["batch_size"]` is the epoch's batch size.
 
     Args:
-        schedule: `{epoch: q}` multiplies the batch size by q, 1 or more, at these epochs. A decay callback of this package, such as
-            `StepDecay({30: 0.2})`, is turned into growth (do not also pass it to `fit`). "plateau" multiplies by `factor` when
-            `monitor` has not decreased for `patience` epochs. "noise_scale" follows what a `NoiseScaleMonitor` earlier in the list
-            has measured, by at most `factor` per epoch. "ranks" grows in proportion to the number of ranks as workers join, and
-            does not shrink when they are lost.
+        schedule: `{epoch: q}` multiplies the batch size by q, 1 or more, at these epochs. A decay
+            callback of this package, such as `StepDecay({30: 0.2})`, is turned into growth (do not
+            also pass it to `fit`). "plateau" multiplies by `factor` when `monitor` has not
+            decreased for `patience` epochs. "noise_scale" follows what a `NoiseScaleMonitor`
+            earlier in the list has measured, by at most `factor` per epoch. "ranks" grows in
+            proportion to the number of ranks as workers join, and does not shrink when they are
+            lost.
         mode: "data" or "accumulate". Defaults to `"data"`.
-        max_batch_size: The largest batch of an update. Defaults to `None`: no limit; the data must allow it.
-        max_step_batch_size: For "data", the largest batch of a step that fits in memory. Defaults to `None`: no limit.
+        max_batch_size: The largest batch of an update. Defaults to `None`: no limit; the data must
+            allow it.
+        max_step_batch_size: For "data", the largest batch of a step that fits in memory. Defaults
+            to `None`: no limit.
         factor: q of "plateau", and the largest q of "noise_scale"; above 1. Defaults to 2.
         patience: The patience of "plateau" in epochs, 1 or more. Defaults to 3.
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
-        ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever an epoch needs more than before
-            to keep the initial batch size per rank. Defaults to `None`.
+        ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever
+            an epoch needs more than before to keep the initial batch size per rank. Defaults to
+            `None`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
-        ValueError: If an argument is out of range, such as a factor below 1; in `fit`, if the batch cannot grow: the dataset is not
-            rampable, `steps_per_epoch` cuts it into epochs, or the optimizer does not accumulate.
+        ValueError: If an argument is out of range, such as a factor below 1; in `fit`, if the batch
+            cannot grow: the dataset is not rampable, `steps_per_epoch` cuts it into epochs, or the
+            optimizer does not accumulate.
 
     Example:
         >>> samples = tf.data.Dataset.from_tensor_slices((np.ones((16, 1)), np.ones((16, 1))))
@@ -58,8 +66,9 @@ class BatchSizeRamp(RateFactor):
         [2, 4, 8]
 
     Reference:
-        Smith, Kindermans, Ying and Le 2017, arXiv 1711.00489, section 3: the noise scale is g = epsilon * (N / B - 1), so for B far
-        below N, multiplying the batch size by q is equivalent to dividing the learning rate by q.
+        Smith, Kindermans, Ying and Le 2017, arXiv 1711.00489, section 3: the noise scale is g =
+        epsilon * (N / B - 1), so for B far below N, multiplying the batch size by q is equivalent
+        to dividing the learning rate by q.
     """
 
     needs_steps = False
@@ -79,22 +88,32 @@ class BatchSizeRamp(RateFactor):
     ) -> None:
         super().__init__(momentum_correction)
         check_known("mode", mode, ("data", "accumulate"))
-        for name, size in (("max_batch_size", max_batch_size), ("max_step_batch_size", max_step_batch_size)):
+        for name, size in (
+            ("max_batch_size", max_batch_size),
+            ("max_step_batch_size", max_step_batch_size),
+        ):
             if size is not None:
                 check_number(name, size, lambda r: r >= 1, "a number of samples, 1 or more")
         check_number("factor", factor, lambda q: q > 1, "a number above 1")
         if ask_for is not None and schedule == "ranks":
             raise InvalidArgumentError(
-                '`ask_for` derives ranks from the batch size, and "ranks" does the reverse: use one.', schedule=schedule
+                '`ask_for` derives ranks from the batch size, and "ranks" does the reverse: use '
+                "one.",
+                schedule=schedule,
             )
         self.schedule, self._decay = schedule, _decay_of(schedule)
         self.needs_steps = self._decay is not None and self._decay.needs_steps
-        self.mode, self.max_batch_size, self.max_step_batch_size = mode, max_batch_size, max_step_batch_size
+        self.mode, self.max_batch_size, self.max_step_batch_size = (
+            mode,
+            max_batch_size,
+            max_step_batch_size,
+        )
         self.growth, self.patience, self.monitor = factor, patience, monitor
         self._plateau = Plateau(monitor, patience)
         self._control: Any = None  # a `BatchControl` while `fit` runs
         self._grown, self._has_ended = 1.0, False
-        self._ask, self._first_ranks, self._asked = ask_for, 0, 0  # functions are not compared between ranks
+        # Functions are not compared between ranks.
+        self._ask, self._first_ranks, self._asked = ask_for, 0, 0
 
     def factor(self, epoch: float) -> float:
         if self._control is None:
@@ -104,7 +123,11 @@ class BatchSizeRamp(RateFactor):
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_begin(logs)
         if self._has_ended:  # only now, since a checkpoint may be written after `on_train_end`
-            self._grown, self._plateau, self._has_ended = 1.0, Plateau(self.monitor, self.patience), False
+            self._grown, self._plateau, self._has_ended = (
+                1.0,
+                Plateau(self.monitor, self.patience),
+                False,
+            )
         self._control = BatchControl(self.model.optimizer, self.mode, self.max_step_batch_size)
         self._first_ranks = self._asked = group_of(self.model.distribute_strategy).size
         self._apply(fit_data().initial_epoch)
@@ -113,8 +136,11 @@ class BatchSizeRamp(RateFactor):
         super().on_epoch_begin(epoch, logs)
         self._apply(epoch)
         self._control.begin_epoch()
-        wanted = math.ceil(self._first_ranks * (self._control.samples / self._control.first_samples))
-        if wanted > self._asked:  # requests, once, enough ranks to keep the initial batch size per rank
+        wanted = math.ceil(
+            self._first_ranks * (self._control.samples / self._control.first_samples)
+        )
+        # Requests, once, enough ranks to keep the initial batch size per rank.
+        if wanted > self._asked:
             self._asked = wanted
             if self._ask is not None and group_of(self.model.distribute_strategy).rank == 0:
                 self._ask(wanted)
@@ -134,11 +160,19 @@ class BatchSizeRamp(RateFactor):
 
     def get_config(self) -> dict[str, object]:
         schedule = self.schedule
-        described = {type(schedule).__name__: schedule.get_config()} if isinstance(schedule, RateFactor) else schedule
+        described = (
+            {type(schedule).__name__: schedule.get_config()}
+            if isinstance(schedule, RateFactor)
+            else schedule
+        )
         return {**super().get_config(), "schedule": described, "factor": self.growth}
 
     def get_state(self) -> dict[str, object]:
-        own = {"grown": self._grown, "plateau": self._plateau.state, "first_ranks": self._first_ranks}
+        own = {
+            "grown": self._grown,
+            "plateau": self._plateau.state,
+            "first_ranks": self._first_ranks,
+        }
         return {**super().get_state(), **own}
 
     def set_state(self, state: dict[str, Any]) -> None:
@@ -151,14 +185,19 @@ class BatchSizeRamp(RateFactor):
         if self.schedule == "plateau" and self._plateau.is_reached(logs):
             self._grown *= self.growth
         if self.schedule == "ranks":
-            self._grown = max(self._grown, group_of(self.model.distribute_strategy).size / self._first_ranks)
+            self._grown = max(
+                self._grown, group_of(self.model.distribute_strategy).size / self._first_ranks
+            )
         if self.schedule == "noise_scale":
             if "noise_scale" not in logs:
                 raise InvalidArgumentError(
-                    '`BatchSizeRamp("noise_scale")` needs a NoiseScaleMonitor before it in `callbacks`.', logs=sorted(logs)
+                    '`BatchSizeRamp("noise_scale")` needs a NoiseScaleMonitor before it in '
+                    "`callbacks`.",
+                    logs=sorted(logs),
                 )
             wanted = logs["noise_scale"] / self._control.first_samples
-            # It never shrinks. It stays if the measurement is NaN, since `min` and `max` then return their first argument.
+            # It never shrinks. It stays if the measurement is NaN, since `min` and `max` then
+            # return their first argument.
             self._grown = max(self._grown, min(wanted, self._grown * self.growth))
 
     def _rate_factor(self, epoch: float) -> float:
@@ -171,7 +210,10 @@ class BatchSizeRamp(RateFactor):
         wanted = self._control.first_samples / decay if decay > 0 else math.inf
         size = min(wanted, max(self.max_batch_size or math.inf, self._control.first_samples))
         if math.isinf(size):
-            raise InvalidArgumentError("A schedule that reaches 0 needs `max_batch_size`.", max_batch_size=self.max_batch_size)
+            raise InvalidArgumentError(
+                "A schedule that reaches 0 needs `max_batch_size`.",
+                max_batch_size=self.max_batch_size,
+            )
         self._control.set(round(size))
 
 
@@ -182,8 +224,11 @@ def _decay_of(schedule: Mapping[int, float] | RateFactor | str) -> RateFactor | 
     if isinstance(schedule, str):
         if schedule not in _MEASURED:
             raise InvalidArgumentError(
-                f"`schedule` must be one of {list(_MEASURED)}, a dictionary or a callback.", schedule=schedule
+                f"`schedule` must be one of {list(_MEASURED)}, a dictionary or a callback.",
+                schedule=schedule,
             )
         return None
-    factors = check_epoch_factors("schedule", schedule, lambda q: q >= 1, "a number of 1 or more: the batch does not shrink")
+    factors = check_epoch_factors(
+        "schedule", schedule, lambda q: q >= 1, "a number of 1 or more: the batch does not shrink"
+    )
     return StepDecay({epoch: 1 / factor for epoch, factor in factors.items()})

@@ -15,7 +15,12 @@ from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
-from tfdist.callbacks._parts.resumption import best_weights, callbacks_of, record_trained, Resumption
+from tfdist.callbacks._parts.resumption import (
+    best_weights,
+    callbacks_of,
+    record_trained,
+    Resumption,
+)
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.integration.fit.loop import clear_resume_epoch, first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
@@ -36,7 +41,8 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointAndResume(ControlCallback):
-    """Saves the whole training state after epochs or steps, and resumes from it when the script is run again.
+    """Saves the whole training state after epochs or steps, and resumes from it when the script is
+    run again.
 
     ```
     fit starts:                  each rank loads its part of the newest intact checkpoint; fit resumes from there
@@ -44,27 +50,36 @@ class CheckpointAndResume(ControlCallback):
     fit returns or raises:       the last checkpoint is committed
     ```
 
-    A checkpoint holds the weights, the state of the model's optimizers, per-rank state (such as the residuals of `DGC`), the random
-    states of Python, NumPy and Keras's layers, the dataset's shuffle state and position, and the state of metrics and callbacks. A
-    run that is killed and restarted ends with the same weights as an uninterrupted one. Put it first in the list of callbacks. A
-    state with NaN or infinity is not written, so the last good one stays.
+    A checkpoint holds the weights, the state of the model's optimizers, per-rank state (such as the
+    residuals of `DGC`), the random states of Python, NumPy and Keras's layers, the dataset's
+    shuffle state and position, and the state of metrics and callbacks. A run that is killed and
+    restarted ends with the same weights as an uninterrupted one. Put it first in the list of
+    callbacks. A state with NaN or infinity is not written, so the last good one stays.
 
-    A custom callback is saved if it defines `get_state()`, which returns a dictionary of plain values, and `set_state(state)`. One
-    that has attributes but not these methods is named in a warning.
+    A custom callback is saved if it defines `get_state()`, which returns a dictionary of plain
+    values, and `set_state(state)`. One that has attributes but not these methods is named in a
+    warning.
 
-    With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of ranks q, q + Q, q + 2 Q ...
+    With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of
+    ranks q, q + Q, q + 2 Q ...
 
     Args:
-        directory: The directory of this run, or a URL that starts with s3:// or gs://. Only rank 0 needs access to it.
-        every_epochs: The number of epochs between checkpoints, 1 or more. The last epoch is always saved. Defaults to 1.
-        keep: The number of checkpoints to keep, 1 or more; a second one helps if the newest is damaged. Defaults to 2.
-        every_steps: The number of steps between checkpoints within an epoch, 1 or more; delayed while gradients are accumulated,
-            and skipped before the last step. On resuming, consumed batches are read and discarded. Defaults to `None`: never.
+        directory: The directory of this run, or a URL that starts with s3:// or gs://. Only rank 0
+            needs access to it.
+        every_epochs: The number of epochs between checkpoints, 1 or more. The last epoch is always
+            saved. Defaults to 1.
+        keep: The number of checkpoints to keep, 1 or more; a second one helps if the newest is
+            damaged. Defaults to 2.
+        every_steps: The number of steps between checkpoints within an epoch, 1 or more; delayed
+            while gradients are accumulated, and skipped before the last step. On resuming, consumed
+            batches are read and discarded. Defaults to `None`: never.
 
     Raises:
-        ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the directory holds checkpoints of another
-            model or of a newer tfdist, or only damaged ones. Nothing is overwritten.
-        CheckpointError: On all ranks, at the next save or the end of `fit`, if a write has failed; it is also an `OSError`.
+        ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
+            directory holds checkpoints of another model or of a newer tfdist, or only damaged ones.
+            Nothing is overwritten.
+        CheckpointError: On all ranks, at the next save or the end of `fit`, if a write has failed;
+            it is also an `OSError`.
 
     Example:
         >>> import tempfile
@@ -75,20 +90,35 @@ class CheckpointAndResume(ControlCallback):
         [2]
 
     Limits:
-        Random numbers that do not come from a `SeedGenerator` of the model, such as those of `tf.random` and of Keras 2's dropout,
-        differ after resuming. docs/guides/checkpointing.md lists everything that a checkpoint does not hold. An asynchronous
-        pipeline drains for each save and rollback snapshot, so it matches only a run that has drained after the same steps.
+        Random numbers that do not come from a `SeedGenerator` of the model, such as those of
+        `tf.random` and of Keras 2's dropout, differ after resuming. docs/guides/checkpointing.md
+        lists everything that a checkpoint does not hold. An asynchronous pipeline drains for each
+        save and rollback snapshot, so it matches only a run that has drained after the same steps.
     """
 
     def __init__(
-        self, directory: str | os.PathLike[str], every_epochs: int = 1, keep: int = 2, every_steps: int | None = None
+        self,
+        directory: str | os.PathLike[str],
+        every_epochs: int = 1,
+        keep: int = 2,
+        every_steps: int | None = None,
     ) -> None:
         super().__init__()
-        check_number("every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more")
-        check_number("keep", keep, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
+        check_number(
+            "every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more"
+        )
+        check_number(
+            "keep", keep, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more"
+        )
         if every_steps is not None:
-            check_number("every_steps", every_steps, lambda n: n >= 1, "a number of steps, 1 or more")
-        self.directory, self.every_epochs, self.keep = storage_at(directory).location, every_epochs, keep
+            check_number(
+                "every_steps", every_steps, lambda n: n >= 1, "a number of steps, 1 or more"
+            )
+        self.directory, self.every_epochs, self.keep = (
+            storage_at(directory).location,
+            every_epochs,
+            keep,
+        )
         self.every_steps = every_steps
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
@@ -96,7 +126,8 @@ class CheckpointAndResume(ControlCallback):
         self._begun_at = self._saved = -1
         self._saved_step = self._step = self._next_step = 0
         self._ended, self._has_warned, self._has_skipped = 0, False, False
-        self._common_steps: int | None = 0  # of this epoch; 0 until its first has ended, None if all ranks take as many
+        # Of this epoch; 0 until its first has ended, None if all ranks take as many.
+        self._common_steps: int | None = 0
         self._script: dict[str, object] = {}
         self._about: About = {}  # of the last save
         self._final_weights: list[Shard] = []
@@ -105,9 +136,13 @@ class CheckpointAndResume(ControlCallback):
         runner, storage = self._runner(), storage_at(self.directory)
         self._begun_at, self._resumed, self._about = -1, None, {}
         discard(self.model)
-        # Grappler could otherwise order a step's arithmetic differently in the process that resumes.
+        # Grappler could otherwise order a step's arithmetic differently in the process that
+        # resumes.
         disable_arithmetic_optimizer()
-        self._script, self._writer = script_settings(running_fit()), CheckpointWriter(storage, runner.group, self.keep)
+        self._script, self._writer = (
+            script_settings(running_fit()),
+            CheckpointWriter(storage, runner.group, self.keep),
+        )
         shuffles = self._shuffles = ShuffleState(running_fit())
         after_others = keras.callbacks.LambdaCallback(
             on_train_begin=lambda logs: self._before_first_epoch(shuffles),
@@ -118,7 +153,12 @@ class CheckpointAndResume(ControlCallback):
         running_fit().callbacks.callbacks.append(after_others)
         found = None if runner.recovery.is_joining else newest(storage, runner.group)
         if found is not None:
-            self._resumed = Resumption(self.model, adapt(found[1], self.model, self.directory), self.params["epochs"], shuffles)
+            self._resumed = Resumption(
+                self.model,
+                adapt(found[1], self.model, self.directory),
+                self.params["epochs"],
+                shuffles,
+            )
             self._resumed.report(str(self.directory), found[0], self._script)
             self._saved = self._ended = self._resumed.position.epoch
 
@@ -154,13 +194,18 @@ class CheckpointAndResume(ControlCallback):
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved and not self._runner().recovery.is_joining:
-            self.save_now(running_fit().epochs.position_between_epochs(self._ended, has_begun=False))
+            self.save_now(
+                running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
+            )
             self._final_weights = self._weights()
         record_trained(str(self.directory), self.model)
         clear_resume_epoch(self.model)
 
     def on_preemption(self) -> None:
-        """Saves the current position, and returns once that is committed; all ranks call it after a step or an epoch."""
+        """Saves the current position, and returns once that is committed.
+
+        All ranks call it after a step or an epoch.
+        """
         self._end_resumption()
         epochs = running_fit().epochs
         position, replay = epochs.position_between_epochs(self._ended, has_begun=False), None
@@ -170,19 +215,32 @@ class CheckpointAndResume(ControlCallback):
             if not position.read:  # each epoch has an iterator of its own
                 position = epochs.position_within_epoch(self._epoch, self._next_step)
             if epochs.execution()[1] is not False:  # no step may be left to resume with
-                replay = epochs.position_within_epoch(self._epoch, self._step)._replace(order=position.order)
+                replay = epochs.position_within_epoch(self._epoch, self._step)._replace(
+                    order=position.order
+                )
         if self._about.get("place") != position._asdict():
-            self._about = self._describe(position) | ({"replay": replay._asdict()} if replay else {})
+            self._about = self._describe(position) | (
+                {"replay": replay._asdict()} if replay else {}
+            )
             self._write(waits=True)
 
     def on_fit_exit(self) -> None:
-        """Finishes the background write when `fit` returns or raises, without waiting for ranks that have died."""
-        writer, self._writer, self._resumed, self._shuffles, self._final_weights = self._writer, None, None, None, []
+        """Finishes the background write when `fit` returns or raises, without waiting for ranks
+        that have died.
+        """
+        writer, self._writer, self._resumed, self._shuffles, self._final_weights = (
+            self._writer,
+            None,
+            None,
+            None,
+            [],
+        )
         if writer is not None:
             writer.close()
 
     def wait(self) -> None:
-        """Returns once the checkpoint that is being written is committed, for a callback that reads it; all ranks must call it.
+        """Returns once the checkpoint that is being written is committed, for a callback that reads
+        it; all ranks must call it.
 
         Example:
             >>> checkpoints = CheckpointAndResume("checkpoints")
@@ -197,7 +255,11 @@ class CheckpointAndResume(ControlCallback):
         return True
 
     def get_config(self) -> dict[str, object]:
-        return {"every_epochs": self.every_epochs, "keep": self.keep, "every_steps": self.every_steps}
+        return {
+            "every_epochs": self.every_epochs,
+            "keep": self.keep,
+            "every_steps": self.every_steps,
+        }
 
     def _runner(self) -> StepRunner:
         return runner_of(self.model.distribute_strategy)
@@ -206,18 +268,24 @@ class CheckpointAndResume(ControlCallback):
         """Whether all ranks take this step, and have no accumulated gradients."""
         pending = batches_of_update(self.model.optimizer)[0]
         if not self._common_steps:
-            return not pending and step + 1 < (self.params.get("steps") or math.inf)  # the epoch's own checkpoint follows
+            # The epoch's own checkpoint follows.
+            return not pending and step + 1 < (self.params.get("steps") or math.inf)
         if step < self._common_steps:
-            return not int(self._runner().group.barrier(lambda: "count accumulated batches", pending))
+            return not int(
+                self._runner().group.barrier(lambda: "count accumulated batches", pending)
+            )
         if step >= self._common_steps + (self.every_steps or 0) and not self._has_skipped:
             self._has_skipped = True
             _log.warning(
-                "`every_steps` saves nothing after step %d of this round, where a rank has no data left.", self._common_steps
+                "`every_steps` saves nothing after step %d of this round, where a rank has no "
+                "data left.",
+                self._common_steps,
             )
         return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
-        if self._resumed is not None and shuffles is self._shuffles:  # a `CallbackList` may hold the hooks of an earlier `fit`
+        # A `CallbackList` may hold the hooks of an earlier `fit`.
+        if self._resumed is not None and shuffles is self._shuffles:
             self._resumed.before_first_epoch()
         shuffles.record(first_epoch())
 
@@ -228,11 +296,13 @@ class CheckpointAndResume(ControlCallback):
 
     def _save(self, position: TrainingPosition, *, waits: bool = False) -> None:
         self._about = self._describe(position)
-        self._write(waits=waits or not is_running())  # a `fit` that began before it was patched calls no `on_fit_exit`
+        # A `fit` that began before it was patched calls no `on_fit_exit`.
+        self._write(waits=waits or not is_running())
 
     def _describe(self, position: TrainingPosition) -> About:
         about: About = {"place": position._asdict()}
-        if self._runner().group.rank and not self._runner().recovery.is_elastic:  # there it may become rank 0 during the save
+        # There it may become rank 0 during the save.
+        if self._runner().group.rank and not self._runner().recovery.is_elastic:
             return about
         if not self._has_warned and self._runner().group.rank == 0:
             callback_states.warn_of_unsaved_state(fit_callbacks())
@@ -242,18 +312,30 @@ class CheckpointAndResume(ControlCallback):
             "script": self._script,
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "callbacks": callback_states.collect(fit_callbacks()),
-            "stopped": any(getattr(each, "stopped_epoch", 0) > 0 for each in callbacks_of(keras.callbacks.EarlyStopping)),
+            "stopped": any(
+                getattr(each, "stopped_epoch", 0) > 0
+                for each in callbacks_of(keras.callbacks.EarlyStopping)
+            ),
         }
 
     def _write(self, *, waits: bool, overrides: dict[str, Shard] | None = None) -> None:
-        runner, writer, position = self._runner(), self._writer, TrainingPosition(**self._about["place"])
+        runner, writer, position = (
+            self._runner(),
+            self._writer,
+            TrainingPosition(**self._about["place"]),
+        )
         if writer is None:
             return
-        self._saved, self._saved_step = self._saved if position.step else position.epoch, position.step
+        self._saved, self._saved_step = (
+            self._saved if position.step else position.epoch,
+            position.step,
+        )
         drain(self.model)
 
         def prepare() -> None:
-            state = runner.state.state_dict(self.model) | best_weights(runner.group) | (overrides or {})
+            state = (
+                runner.state.state_dict(self.model) | best_weights(runner.group) | (overrides or {})
+            )
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             writer.prepare(state, self._about)
@@ -271,16 +353,28 @@ class CheckpointAndResume(ControlCallback):
         return [shard_of(unwrap(weight), self._runner().group) for weight in self.model.weights]
 
     def _save_final_weights(self, logs: object = None) -> None:
-        """Saves the best weights if `EarlyStopping` has restored them, so that a rerun of the script ends with them too."""
+        """Saves the best weights if `EarlyStopping` has restored them, so that a rerun of the
+        script ends with them too.
+        """
         saved, self._final_weights = self._final_weights, []
         if not saved:
             return
         now = self._weights()
-        pairs = ((old.flat().view(np.uint8), new.flat().view(np.uint8)) for old, new in zip(saved, now, strict=True))
-        has_changed = not all(old.ctypes.data == new.ctypes.data or np.array_equal(old, new) for old, new in pairs)
+        pairs = (
+            (old.flat().view(np.uint8), new.flat().view(np.uint8))
+            for old, new in zip(saved, now, strict=True)
+        )
+        has_changed = not all(
+            old.ctypes.data == new.ctypes.data or np.array_equal(old, new) for old, new in pairs
+        )
         if int(self._runner().group.barrier(lambda: "save the final weights", int(has_changed))):
-            keys = {id(variable): f"v{index}" for index, variable in enumerate(training_variables(self.model))}
+            keys = {
+                id(variable): f"v{index}"
+                for index, variable in enumerate(training_variables(self.model))
+            }
             overrides = {f"last{number}": shard for number, shard in enumerate(now)}
             for weight, shard in zip(map(unwrap, self.model.weights), saved, strict=True):
-                overrides[keys[id(weight)]] = shard._replace(must_be_finite=weight.trainable and weight.dtype.is_floating)
+                overrides[keys[id(weight)]] = shard._replace(
+                    must_be_finite=weight.trainable and weight.dtype.is_floating
+                )
             self._write(waits=True, overrides=overrides)

@@ -15,10 +15,13 @@ class CosineAnnealing(RateFactor):
     ```
 
     Args:
-        T_0: The number of epochs until the first restart, above 0; the length of training for no restart.
-        T_mult: The factor by which each period is longer than the previous one, 1 or more. Defaults to 1.
+        T_0: The number of epochs until the first restart, above 0; the length of training for no
+            restart.
+        T_mult: The factor by which each period is longer than the previous one, 1 or more. Defaults
+            to 1.
         minimum: The factor just before a restart, in [0, 1]. Defaults to 0.
-        start_epoch: Where the cosine starts; before that f is 1, which leaves room for a warm-up. Defaults to 0.
+        start_epoch: Where the cosine starts; before that f is 1, which leaves room for a warm-up.
+            Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
@@ -30,11 +33,17 @@ class CosineAnnealing(RateFactor):
         [1.0, 0.5, 0.15, 1.0, 0.5, 1.0]
 
     Reference:
-        Loshchilov and Hutter 2016 (SGDR), arXiv 1608.03983, equation 5. There the rate changes with each batch, as here.
+        Loshchilov and Hutter 2016 (SGDR), arXiv 1608.03983, equation 5. There the rate changes with
+        each batch, as here.
     """
 
     def __init__(
-        self, T_0: float, T_mult: float = 1, minimum: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
+        self,
+        T_0: float,
+        T_mult: float = 1,
+        minimum: float = 0.0,
+        start_epoch: float = 0,
+        momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
         check_number("T_0", T_0, lambda t: t > 0, "a number of epochs above 0")

@@ -7,7 +7,8 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class CyclicalLearningRate(RateFactor):
-    """A cyclical learning rate, which rises linearly from a fraction of the base rate to the base rate, and falls back.
+    """A cyclical learning rate, which rises linearly from a fraction of the base rate to the base
+    rate, and falls back.
 
     ```
     x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 between two cycles
@@ -30,10 +31,17 @@ class CyclicalLearningRate(RateFactor):
         [0.25, 0.625, 1.0, 0.625, 0.25, 1.0]
 
     Reference:
-        Smith 2015, arXiv 1506.01186, section 3. There the lower rate is the base; here the upper one is, as for all factors.
+        Smith 2015, arXiv 1506.01186, section 3. There the lower rate is the base; here the upper
+        one is, as for all factors.
     """
 
-    def __init__(self, minimum: float, step_epochs: float = 2, shape: str = "triangular", momentum_correction: bool = True) -> None:
+    def __init__(
+        self,
+        minimum: float,
+        step_epochs: float = 2,
+        shape: str = "triangular",
+        momentum_correction: bool = True,
+    ) -> None:
         super().__init__(momentum_correction)
         check_number("minimum", minimum, lambda m: 0 <= m < 1, "a factor in [0, 1)")
         check_number("step_epochs", step_epochs, lambda n: n > 0, "a number of epochs above 0")

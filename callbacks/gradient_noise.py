@@ -5,7 +5,12 @@ import tensorflow as tf
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.optimizers.gradient_hook import hook_gradients, owner_of_hook, retrace_train_step, unhook_gradients
+from tfdist.integration.optimizers.gradient_hook import (
+    hook_gradients,
+    owner_of_hook,
+    retrace_train_step,
+    unhook_gradients,
+)
 
 
 class GradientNoise(ControlCallback):
@@ -15,8 +20,9 @@ class GradientNoise(ControlCallback):
     g = g + N(0, sigma_t^2)        sigma_t^2 = eta / (1 + t)^gamma        t: the optimizer's updates
     ```
 
-    The noise is added after clipping, once per update, so several replicas or accumulated batches give the same update as one
-    device. It depends on the optimizer's iteration count, so a resumed run continues the sequence.
+    The noise is added after clipping, once per update, so several replicas or accumulated batches
+    give the same update as one device. It depends on the optimizer's iteration count, so a resumed
+    run continues the sequence.
 
     Args:
         eta: The variance in the first update, 0 or more. Defaults to 0.01.
@@ -24,7 +30,8 @@ class GradientNoise(ControlCallback):
         seed: An integer, the same on all ranks. Defaults to 0.
 
     Raises:
-        ValueError: If a number is out of range; in `fit`, if two of these are given, or the optimizer is a legacy one.
+        ValueError: If a number is out of range; in `fit`, if two of these are given, or the
+            optimizer is a legacy one.
 
     Example:
         >>> noise = GradientNoise(eta=1.0)
@@ -33,10 +40,12 @@ class GradientNoise(ControlCallback):
         >>> history = model.fit(x, y, verbose=0, callbacks=[noise])
 
     Reference:
-        Neelakantan et al. 2015, arXiv 1511.06807, section 3, equation 1. Sparse gradients become dense: every element gets noise.
+        Neelakantan et al. 2015, arXiv 1511.06807, section 3, equation 1. Sparse gradients become
+        dense: every element gets noise.
 
     Limits:
-        If an error interrupts `fit`, the noise stays until a `fit` with this callback ends, or the optimizer is replaced.
+        If an error interrupts `fit`, the noise stays until a `fit` with this callback ends, or the
+        optimizer is replaced.
     """
 
     def __init__(self, eta: float = 0.01, gamma: float = 0.55, seed: int = 0) -> None:
@@ -52,7 +61,9 @@ class GradientNoise(ControlCallback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         if owner_of_hook(self.model.optimizer) is self.params:
-            raise InvalidArgumentError("Pass `fit` only one GradientNoise.", duplicate=type(self).__name__)
+            raise InvalidArgumentError(
+                "Pass `fit` only one GradientNoise.", duplicate=type(self).__name__
+            )
         unhook_gradients(self.model.optimizer)  # of a fit that was interrupted
         hook_gradients(self.model.optimizer, self._noise, self.params)
         retrace_train_step(self.model)

@@ -8,20 +8,23 @@ from tfdist.errors import UnsupportedError
 
 
 class LearningRateScaling(RateFactor):
-    """Scales the learning rate with the ratio of the global batch size to the one that the rate was tuned for.
+    """Scales the learning rate with the ratio of the global batch size to the one that the rate was
+    tuned for.
 
     ```
     B = global batch size of a step * accumulation steps
     linear    f = B / base_batch_size          sqrt    f = sqrt(B / base_batch_size)
     ```
 
-    `B` is read at the start of each epoch, so it follows `BatchSizeRamp`. It is the global batch size: the one passed to `fit`, or
-    that of its dataset, on any number of ranks. Use it with `LearningRateWarmup`.
+    `B` is read at the start of each epoch, so it follows `BatchSizeRamp`. It is the global batch
+    size: the one passed to `fit`, or that of its dataset, on any number of ranks. Use it with
+    `LearningRateWarmup`.
 
     Args:
         base_batch_size: The batch size that the optimizer's learning rate was tuned for.
         rule: "linear", or "sqrt", which some prefer with Adam. Defaults to `"linear"`.
-        batch_size: The global batch size, if `fit` cannot know it, as with per-rank datasets. Defaults to `None`.
+        batch_size: The global batch size, if `fit` cannot know it, as with per-rank datasets.
+            Defaults to `None`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
@@ -33,18 +36,27 @@ class LearningRateScaling(RateFactor):
         4.0
 
     Reference:
-        Goyal et al. 2017, arXiv 1706.02677, section 2.1 (linear); Krizhevsky 2014, arXiv 1404.5997, section 5 (square root).
+        Goyal et al. 2017, arXiv 1706.02677, section 2.1 (linear); Krizhevsky 2014, arXiv 1404.5997,
+        section 5 (square root).
     """
 
     needs_steps = False
 
     def __init__(
-        self, base_batch_size: int, rule: str = "linear", batch_size: int | None = None, momentum_correction: bool = True
+        self,
+        base_batch_size: int,
+        rule: str = "linear",
+        batch_size: int | None = None,
+        momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
-        check_number("base_batch_size", base_batch_size, lambda b: b >= 1, "a number of samples, 1 or more")
+        check_number(
+            "base_batch_size", base_batch_size, lambda b: b >= 1, "a number of samples, 1 or more"
+        )
         if batch_size is not None:
-            check_number("batch_size", batch_size, lambda b: b >= 1, "a number of samples, 1 or more")
+            check_number(
+                "batch_size", batch_size, lambda b: b >= 1, "a number of samples, 1 or more"
+            )
         check_known("rule", rule, ("linear", "sqrt"))
         self.base_batch_size, self.rule, self.batch_size = base_batch_size, rule, batch_size
         self.scale = self._scale(batch_size or base_batch_size)
@@ -57,7 +69,9 @@ class LearningRateScaling(RateFactor):
         samples = self.batch_size or step_batch_size()
         if samples is None:
             raise UnsupportedError(
-                "The global batch size of this dataset is unknown: use LearningRateScaling(batch_size=...).", batch_size=None
+                "The global batch size of this dataset is unknown: use "
+                "LearningRateScaling(batch_size=...).",
+                batch_size=None,
             )
         self.scale = self._scale(samples * batches_of_update(self.model.optimizer)[1])
 

@@ -6,7 +6,8 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class LearningRateWarmup(RateFactor):
-    """Gradual warm-up: starts with a low learning rate, which large batches need while the weights change fast.
+    """Gradual warm-up: starts with a low learning rate, which large batches need while the weights
+    change fast.
 
     ```
     linear         f = start + (1 - start) * e / epochs
@@ -16,8 +17,8 @@ class LearningRateWarmup(RateFactor):
 
     Args:
         epochs: The length of the warm-up in epochs, above 0. Defaults to 5.
-        start: The first factor, in (0, 1]. Defaults to `None`: with `LearningRateScaling` that of the unscaled rate, so that the
-            rate rises from eta to k * eta; otherwise 0.1.
+        start: The first factor, in (0, 1]. Defaults to `None`: with `LearningRateScaling` that of
+            the unscaled rate, so that the rate rises from eta to k * eta; otherwise 0.1.
         shape: "linear" or "exponential". Defaults to `"linear"`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
@@ -30,12 +31,16 @@ class LearningRateWarmup(RateFactor):
         [0.2, 0.4, 0.7, 1.0, 1.0]
 
     Reference:
-        Goyal et al. 2017, arXiv 1706.02677, section 2.2: a constant increment in each step, for 5 epochs. The first step has the
-        rate `start`, and the first one after `epochs` the full rate.
+        Goyal et al. 2017, arXiv 1706.02677, section 2.2: a constant increment in each step, for 5
+        epochs. The first step has the rate `start`, and the first one after `epochs` the full rate.
     """
 
     def __init__(
-        self, epochs: float = 5, start: float | None = None, shape: str = "linear", momentum_correction: bool = True
+        self,
+        epochs: float = 5,
+        start: float | None = None,
+        shape: str = "linear",
+        momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
         check_number("epochs", epochs, lambda n: n > 0, "a number of epochs above 0")
@@ -48,7 +53,9 @@ class LearningRateWarmup(RateFactor):
         if epoch >= self.epochs:
             return 1.0
         start, progress = self._start_factor(), epoch / self.epochs
-        return float(start + (1 - start) * progress if self.shape == "linear" else start ** (1 - progress))
+        return float(
+            start + (1 - start) * progress if self.shape == "linear" else start ** (1 - progress)
+        )
 
     def _start_factor(self) -> float:
         if self.start is not None:

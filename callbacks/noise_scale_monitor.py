@@ -16,22 +16,24 @@ from tfdist.step.runner import runner_of
 
 
 class NoiseScaleMonitor(ControlCallback):
-    """Logs the simple gradient noise scale as `noise_scale`: an estimate of the critical batch size.
+    """Logs the simple gradient noise scale as `noise_scale`: an estimate of the critical batch
+    size.
 
     ```
     noise_scale = tr(covariance of one sample's gradient) / |gradient|^2        in samples
     ```
 
-    Far below it, updates are mostly noise and twice the batch gives twice the progress; far above it, samples are wasted. It needs
-    no extra pass: the replicas' gradients are the small batches, and their sum is the large one. Numerator and denominator have
-    separate moving averages, since averaging their ratio would be biased. Put it before `BatchSizeRamp("noise_scale")`.
+    Far below it, updates are mostly noise and twice the batch gives twice the progress; far above
+    it, samples are wasted. It needs no extra pass: the replicas' gradients are the small batches,
+    and their sum is the large one. Numerator and denominator have separate moving averages, since
+    averaging their ratio would be biased. Put it before `BatchSizeRamp("noise_scale")`.
 
     Args:
         smoothing: The decay of the moving averages per update, in [0, 1). Defaults to 0.99.
 
     Raises:
-        ValueError: If `smoothing` is out of range; in `fit`, unless a `HierarchicalStrategy` all-reduces 2 or more replicas each
-            step.
+        ValueError: If `smoothing` is out of range; in `fit`, unless a `HierarchicalStrategy`
+            all-reduces 2 or more replicas each step.
 
     Example:
         >>> monitor = NoiseScaleMonitor(smoothing=0.9)
@@ -39,11 +41,12 @@ class NoiseScaleMonitor(ControlCallback):
         120.0
 
     Reference:
-        McCandlish, Kaplan, Amodei et al. 2018, arXiv 1812.06162, appendix A.1, extended to replicas with unequal batch sizes.
+        McCandlish, Kaplan, Amodei et al. 2018, arXiv 1812.06162, appendix A.1, extended to replicas
+        with unequal batch sizes.
 
     Limits:
-        With optimizers that do not all-reduce dense gradients, such as `DGC`, the value is NaN. Loss-scaled gradients are measured
-        as they are: the scale cancels in the ratio.
+        With optimizers that do not all-reduce dense gradients, such as `DGC`, the value is NaN.
+        Loss-scaled gradients are measured as they are: the scale cancels in the ratio.
     """
 
     needs_all_ranks = True
@@ -68,18 +71,29 @@ class NoiseScaleMonitor(ControlCallback):
                 strategy=type(strategy).__name__,
                 replicas=replicas,
             )
-        elements = sum(int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables)
-        self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(elements, self.smoothing)
+        elements = sum(
+            int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables
+        )
+        self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(
+            elements, self.smoothing
+        )
         retrace_train_step(self.model)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if batch == 0 and self._meter is not None:
-            is_each_reduced = accumulates_reduced(self.model.optimizer, self.model.distribute_strategy)
-            self._meter.batches.assign(1.0 if is_each_reduced else float(batches_of_update(self.model.optimizer)[1]))
+            is_each_reduced = accumulates_reduced(
+                self.model.optimizer, self.model.distribute_strategy
+            )
+            self._meter.batches.assign(
+                1.0 if is_each_reduced else float(batches_of_update(self.model.optimizer)[1])
+            )
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None and self._meter is not None:
-            noise, signal, updates = (float(v.numpy()) for v in (self._meter.noise, self._meter.signal, self._meter.updates))
+            noise, signal, updates = (
+                float(v.numpy())
+                for v in (self._meter.noise, self._meter.signal, self._meter.updates)
+            )
             logs["noise_scale"] = self.noise_scale(noise, signal) if updates else math.nan
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
@@ -89,7 +103,10 @@ class NoiseScaleMonitor(ControlCallback):
     def get_state(self) -> dict[str, object]:
         if self._meter is None:
             return {}
-        return {name: float(getattr(self._meter, name).numpy()) for name in ("noise", "signal", "updates")}
+        return {
+            name: float(getattr(self._meter, name).numpy())
+            for name in ("noise", "signal", "updates")
+        }
 
     def set_state(self, state: dict[str, Any]) -> None:
         if self._meter is not None:

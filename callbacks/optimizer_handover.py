@@ -13,22 +13,27 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 
 @accepts_old_arguments
 class OptimizerHandover(ControlCallback):
-    """Switches gradually from one optimizer to another: within `tfdist.optimizers.RMSpropToSGD`, or any two in a `Blend`.
+    """Switches gradually from one optimizer to another: within `tfdist.optimizers.RMSpropToSGD`, or
+    any two in a `Blend`.
 
     ```
     share of the second    0.5 * exp(2 * (e - center) / period), then 0.5 + (e - center) / period, then 1        e: epochs
     over an interval       (e - start) / (end - start), from 0 to 1
     ```
 
-    The share is set before each step. `logs["sgd_share"]`, or `logs["second_share"]`, is that of the epoch's last batch.
+    The share is set before each step. `logs["sgd_share"]`, or `logs["second_share"]`, is that of
+    the epoch's last batch.
 
     Args:
         center_epoch: The epoch at which both shares are one half, 0 or more. Defaults to 10.
-        period_epochs: Twice the number of epochs from there to the end of the switch, above 0. Defaults to 5.
-        interval_epochs: `(start, end)` of a linear rise, instead of the other two; equal for an abrupt switch. Defaults to `None`.
+        period_epochs: Twice the number of epochs from there to the end of the switch, above 0.
+            Defaults to 5.
+        interval_epochs: `(start, end)` of a linear rise, instead of the other two; equal for an
+            abrupt switch. Defaults to `None`.
 
     Raises:
-        ValueError: If a number is out of range; in `fit`, with any other optimizer, or if the steps per epoch are unknown.
+        ValueError: If a number is out of range; in `fit`, with any other optimizer, or if the steps
+            per epoch are unknown.
 
     Example:
         >>> handover = OptimizerHandover(center_epoch=4, period_epochs=2)
@@ -38,36 +43,59 @@ class OptimizerHandover(ControlCallback):
         [0.0, 0.0, 0.75, 1.0, 1.0]
 
     Reference:
-        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1. With the slope printed there for the second part, 2 / period,
-        the share rises to 1.3 and jumps back; that of 1 / period meets both neighbours, in value and in slope.
+        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1. With the slope printed there
+        for the second part, 2 / period, the share rises to 1.3 and jumps back; that of 1 / period
+        meets both neighbours, in value and in slope.
     """
 
-    def __init__(self, center_epoch: float = 10, period_epochs: float = 5, interval_epochs: Sequence[float] | None = None) -> None:
+    def __init__(
+        self,
+        center_epoch: float = 10,
+        period_epochs: float = 5,
+        interval_epochs: Sequence[float] | None = None,
+    ) -> None:
         super().__init__()
-        check_number("center_epoch", center_epoch, lambda c: c >= 0, "a number of epochs, 0 or more")
+        check_number(
+            "center_epoch", center_epoch, lambda c: c >= 0, "a number of epochs, 0 or more"
+        )
         check_number("period_epochs", period_epochs, lambda p: p > 0, "a number of epochs above 0")
         interval = None if interval_epochs is None else tuple(interval_epochs)
         if interval is not None and not (len(interval) == 2 and 0 <= interval[0] <= interval[1]):
             raise InvalidArgumentError(
-                "`interval_epochs` must be (start, end) with 0 <= start <= end.", interval_epochs=interval_epochs
+                "`interval_epochs` must be (start, end) with 0 <= start <= end.",
+                interval_epochs=interval_epochs,
             )
-        self.center_epoch, self.period_epochs, self.interval_epochs = center_epoch, period_epochs, interval
+        self.center_epoch, self.period_epochs, self.interval_epochs = (
+            center_epoch,
+            period_epochs,
+            interval,
+        )
         self._last, self._name, self._optimizer = 0.0, "", None
 
     def share(self, epoch: float) -> float:
         """The share of the second optimizer at a training position, in epochs."""
         if self.interval_epochs is not None:
             start, end = self.interval_epochs
-            return float(epoch >= end) if epoch >= end or epoch <= start else (epoch - start) / (end - start)
+            return (
+                float(epoch >= end)
+                if epoch >= end or epoch <= start
+                else (epoch - start) / (end - start)
+            )
         periods = (epoch - self.center_epoch) / self.period_epochs
         return 0.5 * math.exp(2 * periods) if periods < 0 else min(1.0, 0.5 + periods)
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         optimizers = nested(self.model.optimizer)
-        found = [(name, each) for each in optimizers for name in ("sgd_share", "second_share") if hasattr(each, name)]
+        found = [
+            (name, each)
+            for each in optimizers
+            for name in ("sgd_share", "second_share")
+            if hasattr(each, name)
+        ]
         if not found:
             raise UnsupportedError(
-                "`OptimizerHandover` needs tfdist.optimizers.RMSpropToSGD or tfdist.optimizers.Blend(first, second).",
+                "`OptimizerHandover` needs tfdist.optimizers.RMSpropToSGD or "
+                "tfdist.optimizers.Blend(first, second).",
                 optimizer=type(innermost(self.model.optimizer)).__name__,
             )
         self._name, self._optimizer = found[0]

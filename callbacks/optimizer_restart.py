@@ -22,27 +22,30 @@ class OptimizerRestart(ControlCallback):
     v = 0     of momentum;     m = 0, v = 0, t = 0     of Adam-like optimizers
     ```
 
-    Weights, the learning rate, weight averages (EMA) and accumulated gradients stay. With `CosineAnnealing`, restart both at the
-    same epochs.
+    Weights, the learning rate, weight averages (EMA) and accumulated gradients stay. With
+    `CosineAnnealing`, restart both at the same epochs.
 
     Args:
         epochs: Restart at these epochs. Pass exactly one of `epochs`, `every_epochs` and `monitor`.
         every_epochs: Restart at every n-th epoch, 1 or more, but not at epoch 0.
         monitor: Restart when this log has not decreased for `patience` epochs.
         patience: The patience of `monitor` in epochs, 1 or more. Defaults to 3.
-        slots: Regular expressions, such as "velocity": reset only the state whose name matches, and not t. Defaults to `None`: all.
-        residuals: Whether to reset the residuals of `DGC` too, which hold gradients of up to a thousand steps. Defaults to `False`.
+        slots: Regular expressions, such as "velocity": reset only the state whose name matches, and
+            not t. Defaults to `None`: all.
+        residuals: Whether to reset the residuals of `DGC` too, which hold gradients of up to a
+            thousand steps. Defaults to `False`.
 
     Raises:
-        ValueError: Unless exactly one of the three is given, or if a number is out of range; in `fit`, if no state matches `slots`,
-            or an Adam-like optimizer has a schedule or `use_ema`, which depend on t.
+        ValueError: Unless exactly one of the three is given, or if a number is out of range; in
+            `fit`, if no state matches `slots`, or an Adam-like optimizer has a schedule or
+            `use_ema`, which depend on t.
 
     Example:
         >>> history = model.fit(x, y, epochs=3, verbose=0, callbacks=[OptimizerRestart(epochs=[2])])
 
     Reference:
-        Loshchilov and Hutter 2016 (SGDR), arXiv 1608.03983, restart the rate; restarts of momentum itself: O'Donoghue and Candes
-        2012, arXiv 1204.3982.
+        Loshchilov and Hutter 2016 (SGDR), arXiv 1608.03983, restart the rate; restarts of momentum
+        itself: O'Donoghue and Candes 2012, arXiv 1204.3982.
     """
 
     def __init__(
@@ -63,9 +66,13 @@ class OptimizerRestart(ControlCallback):
                 monitor=monitor,
             )
         if every_epochs is not None:
-            check_number("every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more")
+            check_number(
+                "every_epochs", every_epochs, lambda n: n >= 1, "a number of epochs, 1 or more"
+            )
         if isinstance(slots, str):
-            raise InvalidArgumentError("`slots` must be a list of regular expressions, not one string.", slots=slots)
+            raise InvalidArgumentError(
+                "`slots` must be a list of regular expressions, not one string.", slots=slots
+            )
         self.epochs = None if epochs is None else list(epochs)
         self.slots = None if slots is None else list(slots)
         self.every_epochs, self.residuals = every_epochs, residuals
@@ -96,8 +103,15 @@ class OptimizerRestart(ControlCallback):
 
     def _restart(self, epoch: int) -> None:
         model = self.model
-        reset = reset_moments(model.optimizer, model.distribute_strategy, self.slots, () if self.residuals else ("residual",))
+        reset = reset_moments(
+            model.optimizer,
+            model.distribute_strategy,
+            self.slots,
+            () if self.residuals else ("residual",),
+        )
         if self.slots is not None and not reset and int(model.optimizer.iterations.numpy()):
-            raise InvalidArgumentError("No variable of the optimizer state matches `slots`.", slots=self.slots)
+            raise InvalidArgumentError(
+                "No variable of the optimizer state matches `slots`.", slots=self.slots
+            )
         if getattr(model.distribute_strategy, "is_chief", True):
             _log.info("Epoch %d: %d variables of the optimizer state are reset.", epoch, len(reset))

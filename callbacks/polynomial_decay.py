@@ -34,14 +34,29 @@ class PolynomialDecay(RateFactor):
     """
 
     def __init__(
-        self, epochs: float, power: float = 2, minimum: float = 0.0, start_epoch: float = 0, momentum_correction: bool = True
+        self,
+        epochs: float,
+        power: float = 2,
+        minimum: float = 0.0,
+        start_epoch: float = 0,
+        momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
         check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")
-        check_number("epochs", epochs, lambda e: e > start_epoch, f"a number of epochs above start_epoch={start_epoch}")
+        check_number(
+            "epochs",
+            epochs,
+            lambda e: e > start_epoch,
+            f"a number of epochs above start_epoch={start_epoch}",
+        )
         check_number("power", power, lambda p: p > 0, "a number above 0")
         check_number("minimum", minimum, lambda f: 0 <= f <= 1, "a factor in [0, 1]")
-        self.epochs, self.power, self.minimum, self.start_epoch = epochs, power, minimum, start_epoch
+        self.epochs, self.power, self.minimum, self.start_epoch = (
+            epochs,
+            power,
+            minimum,
+            start_epoch,
+        )
 
     def factor(self, epoch: float) -> float:
         progress = min(1.0, max(0.0, (epoch - self.start_epoch) / (self.epochs - self.start_epoch)))

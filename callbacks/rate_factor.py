@@ -24,18 +24,19 @@ class RateFactor(ControlCallback, abc.ABC):
     rate at position e = base * product over the callbacks of factor(e)         e: epochs, a fraction within one
     ```
 
-    The order of the callbacks does not matter. The base is the rate that the optimizer was given; it holds that rate between epochs
-    and after `fit`. `e` comes from `fit`: it starts at `initial_epoch`, whatever the optimizer's iteration count. It is the
-    position of the next update, so accumulated batches share one rate, as do the batches of one `steps_per_execution`. At the end
-    of an epoch `logs["learning_rate"]` is the rate of its last batch.
+    The order of the callbacks does not matter. The base is the rate that the optimizer was given;
+    it holds that rate between epochs and after `fit`. `e` comes from `fit`: it starts at
+    `initial_epoch`, whatever the optimizer's iteration count. It is the position of the next
+    update, so accumulated batches share one rate, as do the batches of one `steps_per_execution`.
+    At the end of an epoch `logs["learning_rate"]` is the rate of its last batch.
 
     Args:
-        momentum_correction: Whether velocities that contain the rate (SGD, RMSprop, LARS) are multiplied by new / old when it
-            changes.
+        momentum_correction: Whether velocities that contain the rate (SGD, RMSprop, LARS) are
+            multiplied by new / old when it changes.
 
     Raises:
-        ValueError: In `fit`, if the optimizer has a schedule, a class of callback is given twice, or the steps per epoch are
-            unknown.
+        ValueError: In `fit`, if the optimizer has a schedule, a class of callback is given twice,
+            or the steps per epoch are unknown.
 
     Example:
         >>> class FromEpochTwo(RateFactor):
@@ -67,7 +68,9 @@ class RateFactor(ControlCallback, abc.ABC):
         if product is not None and product.params is not self.params:
             product.restore_base()  # its fit was interrupted
             product = None
-        self._product = RateProduct.of_models[self.model] = product or RateProduct(self.model.optimizer, self.params)
+        self._product = RateProduct.of_models[self.model] = product or RateProduct(
+            self.model.optimizer, self.params
+        )
         self._product.add(self)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -89,28 +92,37 @@ class RateFactor(ControlCallback, abc.ABC):
 
 
 class RateProduct:
-    """The learning rate of a model during one `fit`. Between epochs it is the base rate, so that saved files hold that.
+    """The learning rate of a model during one `fit`.
+
+    Between epochs it is the base rate, so that saved files hold that.
 
     Keras callbacks that set the rate between epochs, such as `ReduceLROnPlateau`, set the base.
     """
 
     # Process-wide, since callbacks have no other way to find each other.
-    of_models: ClassVar[weakref.WeakKeyDictionary[keras.Model, RateProduct]] = weakref.WeakKeyDictionary()
+    of_models: ClassVar[weakref.WeakKeyDictionary[keras.Model, RateProduct]] = (
+        weakref.WeakKeyDictionary()
+    )
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, params: dict[str, object]) -> None:
-        self._optimizer, self.params = optimizer, params  # Keras gives all callbacks of a `fit` the same `params`
+        # Keras gives all callbacks of a `fit` the same `params`.
+        self._optimizer, self.params = optimizer, params
         self._variable = rate_variable(optimizer)
         self.owners: list[RateFactor] = []
         self.rate = self._base = read_number(self._variable)  # `rate` is that of the last batch
         self._position: tuple[int, int] | None = None
-        # The rate that velocities are proportional to: it omits the factors without momentum correction.
+        # The rate that velocities are proportional to: it omits the factors without momentum
+        # correction.
         self._in_velocities: float | None = None
         self._mover: Callable[[float, float], None] | None = None
 
     def add(self, owner: RateFactor) -> None:
         """Adds a callback's factor."""
         if any(type(other) is type(owner) for other in self.owners):
-            raise InvalidArgumentError("Pass `fit` only one learning rate callback of each class.", duplicate=type(owner).__name__)
+            raise InvalidArgumentError(
+                "Pass `fit` only one learning rate callback of each class.",
+                duplicate=type(owner).__name__,
+            )
         self.owners.append(owner)
 
     def move_to(self, epoch: int, batch: int) -> None:
@@ -122,11 +134,15 @@ class RateProduct:
         needs_steps = any(owner.needs_steps for owner in self.owners)
         position = self.owners[0].place_of_update(batch) if needs_steps else float(epoch)
         factors = {owner: owner.factor(position) for owner in self.owners}
-        corrected = self._base * math.prod(factor for owner, factor in factors.items() if owner.momentum_correction)
+        corrected = self._base * math.prod(
+            factor for owner, factor in factors.items() if owner.momentum_correction
+        )
         self.rate = self._base * math.prod(factors.values())
         before, self._in_velocities = self._in_velocities, corrected
         if before and abs(corrected - before) > _TOLERANCE * before:
-            self._mover = self._mover or create_rate_setter(self._variable, velocities(self._optimizer))
+            self._mover = self._mover or create_rate_setter(
+                self._variable, velocities(self._optimizer)
+            )
             self._mover(self.rate, corrected / before)
         else:
             write_number(self._variable, self.rate)
@@ -139,8 +155,13 @@ class RateProduct:
         self._position = None
 
     def get_state(self) -> dict[str, object]:
-        """The state to save in a checkpoint: within an epoch, the optimizer's variable does not hold the base rate."""
-        return {"in_velocities": self._in_velocities, "base": None if self._position is None else self._base}
+        """The state to save in a checkpoint: within an epoch, the optimizer's variable does not
+        hold the base rate.
+        """
+        return {
+            "in_velocities": self._in_velocities,
+            "base": None if self._position is None else self._base,
+        }
 
     def set_state(self, state: dict[str, Any]) -> None:
         """Restores the result of `get_state`."""
@@ -151,7 +172,9 @@ class RateProduct:
             self._base = read_number(self._variable)
 
     def _adopt_external_rate(self) -> None:
-        """Updates the base if another callback has set the rate: to that rate between epochs, in proportion within one."""
+        """Updates the base if another callback has set the rate: to that rate between epochs, in
+        proportion within one.
+        """
         found = read_number(self._variable)
         now = self.rate if self._position is not None else self._base
         if abs(found - now) > _TOLERANCE * abs(now):

@@ -23,47 +23,64 @@ _SMOOTHING, _MIN_LOSSES = 0.9, 10
 
 
 class _Snapshot:
-    """A copy of a model and its optimizers, without the learning rate, which follows the position in training."""
+    """A copy of a model and its optimizers, without the learning rate, which follows the position
+    in training.
+    """
 
     def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
         self._model, self.epoch, self.batch = model, epoch, batch
         drain(model)
         product = RateProduct.of_models.get(model)
         self.rate = None if product is None else product.get_state()
-        self._strategy, self._runner = model.distribute_strategy, runner_of(model.distribute_strategy)
+        self._strategy, self._runner = (
+            model.distribute_strategy,
+            runner_of(model.distribute_strategy),
+        )
         rate = rate_variable(model.optimizer) if has_rate_variable(model.optimizer) else None
-        self._values = self._runner.state.snapshot(each for each in training_variables(model) if each is not rate)
+        self._values = self._runner.state.snapshot(
+            each for each in training_variables(model) if each is not rate
+        )
         self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
-        self.position, self.restore_read_ahead = None if skip_batches else data_position(), keep_read_ahead(model)
+        self.position, self.restore_read_ahead = (
+            None if skip_batches else data_position(),
+            keep_read_ahead(model),
+        )
 
     def restore(self) -> None:
-        for optimizer in self._unbuilt:  # its state was created by its first step, after the snapshot
+        # Its state was created by its first step, after the snapshot.
+        for optimizer in self._unbuilt:
             reset_moments(optimizer, self._strategy, None, ())
         self._runner.weights.reshard(training_variables(self._model))
         with restoring(self._model):
             self._runner.state.restore(self._values)
-        self._runner.compression_state.current().rescale(0.0)  # the residuals are of the gradients that diverged
+        # The residuals are of the gradients that diverged.
+        self._runner.compression_state.current().rescale(0.0)
 
 
 class RollbackOnDivergence(RateFactor):
-    """Rolls training back to the last good state when the loss is NaN or infinite or, optionally, spikes.
+    """Rolls training back to the last good state when the loss is NaN or infinite or, optionally,
+    spikes.
 
     ```
     every n batches, and as an epoch starts:    snapshot the weights, optimizer state, loss scale and data position
     after a batch:                              a good loss marks the snapshot as good; a bad one restores the last good one
     ```
 
-    The loss is that of the global batch, so all ranks roll back together. Snapshots stay on the devices. The epoch keeps its number
-    of steps, and its metrics are reset. `logs["rollbacks"]` is the count so far.
+    The loss is that of the global batch, so all ranks roll back together. Snapshots stay on the
+    devices. The epoch keeps its number of steps, and its metrics are reset. `logs["rollbacks"]` is
+    the count so far.
 
     Args:
-        threshold: Above 1: a batch has diverged if its loss exceeds this multiple of the best moving average. Use 10 if losses stay
-            well above 0; a nearly perfect model has batches far above its mean. Defaults to `None`: only NaN and infinity.
+        threshold: Above 1: a batch has diverged if its loss exceeds this multiple of the best
+            moving average. Use 10 if losses stay well above 0; a nearly perfect model has batches
+            far above its mean. Defaults to `None`: only NaN and infinity.
         every_steps: The number of batches between snapshots, 1 or more. Defaults to 100.
-        skip_batches: Whether to continue after the batch that diverged, since the same state and batches would diverge again
-            (Chowdhery et al., 2022, section 5.1). Otherwise the batches since the snapshot are replayed. Defaults to `True`.
+        skip_batches: Whether to continue after the batch that diverged, since the same state and
+            batches would diverge again (Chowdhery et al., 2022, section 5.1). Otherwise the batches
+            since the snapshot are replayed. Defaults to `True`.
         rate_factor: Multiplies the learning rate at each rollback, in (0, 1]. Defaults to 1.
-        max_rollbacks: The number of rollbacks, 1 or more, after which training fails. Defaults to 3.
+        max_rollbacks: The number of rollbacks, 1 or more, after which training fails. Defaults to
+            3.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
@@ -76,9 +93,10 @@ class RollbackOnDivergence(RateFactor):
         [0]
 
     Limits:
-        A dataset that calls Python, or one of another strategy, cannot be rewound, and continues. Arrays that Keras shuffles are
-        reshuffled. If the first batch of an epoch diverges, a snapshot of the previous epoch is used and the data continue too. The
-        batch size stays that of the epoch.
+        A dataset that calls Python, or one of another strategy, cannot be rewound, and continues.
+        Arrays that Keras shuffles are reshuffled. If the first batch of an epoch diverges, a
+        snapshot of the previous epoch is used and the data continue too. The batch size stays that
+        of the epoch.
     """
 
     needs_steps = False
@@ -98,16 +116,20 @@ class RollbackOnDivergence(RateFactor):
             check_number("threshold", threshold, lambda t: t > 1, "a number above 1")
         check_number("every_steps", every_steps, lambda n: n >= 1, "a number of batches, 1 or more")
         check_number("rate_factor", rate_factor, lambda f: 0 < f <= 1, "a number in (0, 1]")
-        check_number("max_rollbacks", max_rollbacks, lambda n: n >= 1, "a number of times, 1 or more")
+        check_number(
+            "max_rollbacks", max_rollbacks, lambda n: n >= 1, "a number of times, 1 or more"
+        )
         self.threshold, self.every_steps, self.skip_batches = threshold, every_steps, skip_batches
         self.rate_factor, self.max_rollbacks = rate_factor, max_rollbacks
         self.rollbacks = 0
         self._divergence = Divergence(threshold)
         self._newest: _Snapshot | None = None
         self._good: _Snapshot | None = None
-        # Joining workers receive these, so that they take snapshots with the others and never restore one that the others lack.
+        # Joining workers receive these, so that they take snapshots with the others and never
+        # restore one that the others lack.
         self._snapshot_batch, self._is_new = 0, False
-        # Logs are running means: the batch at which metrics were reset, the batches since, and their mean loss.
+        # Logs are running means: the batch at which metrics were reset, the batches since, and
+        # their mean loss.
         self._first, self._seen, self._mean = 0, 0.0, 0.0
 
     def factor(self, epoch: float) -> float:
@@ -121,7 +143,8 @@ class RollbackOnDivergence(RateFactor):
         strategy = self.model.distribute_strategy
         with strategy.scope():
             build_optimizer(self.model)
-        runner_of(strategy).updater.release(self.model.optimizer)  # a snapshot holds only this rank's shard
+        # A snapshot holds only this rank's shard.
+        runner_of(strategy).updater.release(self.model.optimizer)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
@@ -129,7 +152,11 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         super().on_train_batch_begin(batch, logs)
-        is_due = self._newest is None or batch == 0 or (batch - self._snapshot_batch >= self.every_steps and not self._is_new)
+        is_due = (
+            self._newest is None
+            or batch == 0
+            or (batch - self._snapshot_batch >= self.every_steps and not self._is_new)
+        )
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
             self._newest = _Snapshot(self.model, self._epoch, batch, skip_batches=self.skip_batches)
             self._snapshot_batch, self._is_new = batch, True
@@ -154,7 +181,11 @@ class RollbackOnDivergence(RateFactor):
         self._newest = self._good = None
 
     def get_state(self) -> dict[str, object]:
-        return {**super().get_state(), "rollbacks": self.rollbacks, "divergence": self._divergence.state}
+        return {
+            **super().get_state(),
+            "rollbacks": self.rollbacks,
+            "divergence": self._divergence.state,
+        }
 
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
@@ -164,7 +195,9 @@ class RollbackOnDivergence(RateFactor):
     def _loss_of_batch(self, batch: float, logs: dict[str, float]) -> float:
         """The mean loss of the batches since the last call."""
         if "loss" not in logs:
-            raise UnsupportedError("`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs))
+            raise UnsupportedError(
+                "`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs)
+            )
         mean, seen = float(logs["loss"]), batch + 1 - self._first
         loss = (mean * seen - self._mean * self._seen) / (seen - self._seen)
         self._mean, self._seen = mean, seen
@@ -173,7 +206,8 @@ class RollbackOnDivergence(RateFactor):
     def _roll_back(self, batch: int, loss: float) -> None:
         if self._good is None or self.rollbacks >= self.max_rollbacks:
             raise RollbackLimitError(
-                "Training diverges repeatedly, or from its first batch: check the data, or try a lower learning rate.",
+                "Training diverges repeatedly, or from its first batch: check the data, or try a "
+                "lower learning rate.",
                 max_rollbacks=self.max_rollbacks, loss=loss, epoch=self._epoch, batch=batch, rollbacks=self.rollbacks,
             )  # fmt: skip
         good, self.rollbacks = self._good, self.rollbacks + 1
@@ -187,13 +221,15 @@ class RollbackOnDivergence(RateFactor):
         self._newest, self._is_new = None, False
         if getattr(self.model.distribute_strategy, "is_chief", True):
             _log.warning(
-                "Epoch %d, batch %d: the loss is %g. Rolling back to epoch %d, batch %d; the data %s.",
+                "Epoch %d, batch %d: the loss is %g. Rolling back to epoch %d, batch %d; the "
+                "data %s.",
                 self._epoch, batch, loss, good.epoch, good.batch, "are replayed" if is_rewound else "continue",
             )  # fmt: skip
 
 
 class Divergence:
-    """Detects NaN, infinity and, with a threshold, losses far above the best value of their moving average.
+    """Detects NaN, infinity and, with a threshold, losses far above the best value of their moving
+    average.
 
     Example:
         >>> divergence = Divergence(threshold=3.0)
@@ -208,7 +244,9 @@ class Divergence:
     def is_reached(self, loss: float) -> bool:
         """Whether this loss has diverged; if not, it enters the average."""
         total, count, best = (self.state[name] for name in ("sum", "count", "best"))
-        if not math.isfinite(loss) or (self._threshold is not None and loss > self._threshold * abs(best)):
+        if not math.isfinite(loss) or (
+            self._threshold is not None and loss > self._threshold * abs(best)
+        ):
             return True
         total, count = _SMOOTHING * total + (1 - _SMOOTHING) * loss, count + 1
         if count >= _MIN_LOSSES:

@@ -29,8 +29,9 @@ class StepDecay(RateFactor):
         [1.0, 1.0, 0.1, 0.01, 0.001]
 
     Reference:
-        Goyal et al. 2017, arXiv 1706.02677, section 5.1. The slow start of Akiba et al. 2017, arXiv 1711.04325, with 0.5, 0.075,
-        0.01 and 0.001 times the rate, is `{0: 0.5, 40: 0.15, 70: 0.1333, 85: 0.1}`.
+        Goyal et al. 2017, arXiv 1706.02677, section 5.1. The slow start of Akiba et al. 2017, arXiv
+        1711.04325, with 0.5, 0.075, 0.01 and 0.001 times the rate, is
+        `{0: 0.5, 40: 0.15, 70: 0.1333, 85: 0.1}`.
     """
 
     needs_steps = False
@@ -40,16 +41,27 @@ class StepDecay(RateFactor):
         self.factors = check_epoch_factors("factors", factors, lambda f: f > 0, "a number above 0")
 
     def factor(self, epoch: float) -> float:
-        return math.prod((factor for start, factor in self.factors.items() if epoch >= start), start=1.0)
+        return math.prod(
+            (factor for start, factor in self.factors.items() if epoch >= start), start=1.0
+        )
 
 
-def check_epoch_factors(name: str, factors: object, holds: Callable[[float], bool], rule: str) -> dict[int, float]:
-    """Validates an `{epoch: factor}` mapping with increasing epochs, and converts it to plain numbers."""
+def check_epoch_factors(
+    name: str, factors: object, holds: Callable[[float], bool], rule: str
+) -> dict[int, float]:
+    """Validates an `{epoch: factor}` mapping with increasing epochs, and converts it to plain
+    numbers.
+    """
     if not isinstance(factors, Mapping) or not factors:
-        raise InvalidArgumentError(f"`{name}` must be a non-empty dictionary of epochs and their factors.", **{name: factors})
+        raise InvalidArgumentError(
+            f"`{name}` must be a non-empty dictionary of epochs and their factors.",
+            **{name: factors},
+        )
     for epoch, factor in factors.items():
         if isinstance(epoch, bool) or not isinstance(epoch, int) or epoch < 0:
-            raise InvalidArgumentError(f"Epochs in `{name}` must be integers of 0 or more.", epoch=epoch)
+            raise InvalidArgumentError(
+                f"Epochs in `{name}` must be integers of 0 or more.", epoch=epoch
+            )
         check_number(f"{name}[{epoch}]", factor, holds, rule)
     if any(later <= earlier for earlier, later in itertools.pairwise(factors)):
         raise InvalidArgumentError(f"Epochs in `{name}` must increase.", **{name: dict(factors)})

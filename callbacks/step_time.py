@@ -9,7 +9,9 @@ from tfdist._compat.keras_version import keras
 
 
 def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
-    """The number of steps in one execution. With `steps_per_execution`, Keras may report a last step past the epoch's end.
+    """The number of steps in one execution.
+
+    With `steps_per_execution`, Keras may report a last step past the epoch's end.
 
     Example:
         >>> steps_taken(8, 11, {"steps": 10})
@@ -21,7 +23,8 @@ def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
 class StepTime(keras.callbacks.Callback):
     """Adds the median time of a training step to the logs of each epoch, as `step_time_s`.
 
-    The first step of a `fit` is excluded, since it includes tracing. Put it before callbacks that read the logs.
+    The first step of a `fit` is excluded, since it includes tracing. Put it before callbacks that
+    read the logs.
 
     Example:
         >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[StepTime()])
@@ -48,9 +51,13 @@ class StepTime(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._first_done:
-            self._times_s.append((time.perf_counter() - self._start_s) / steps_taken(self._first, batch, self.params))
+            self._times_s.append(
+                (time.perf_counter() - self._start_s) / steps_taken(self._first, batch, self.params)
+            )
         self._first_done = True
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None:
-            logs["step_time_s"] = statistics.median(self._times_s) if self._times_s else float("nan")
+            logs["step_time_s"] = (
+                statistics.median(self._times_s) if self._times_s else float("nan")
+            )

@@ -29,7 +29,8 @@ from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _INPUT_BOUND_SHARE = 0.1
-# Fetching a prefetched batch takes up to 1.5 ms on busy CPUs: much of a small model's step, and unavoidable.
+# Fetching a prefetched batch takes up to 1.5 ms on busy CPUs: much of a small model's step, and
+# unavoidable.
 _FETCH_OVERHEAD_S = 0.002
 _PER_STEP = {"exchange_s", "handed_bytes"}  # counters that only grow
 
@@ -56,14 +57,18 @@ class TrainingReport(keras.callbacks.Callback):
     exchange_s                 with `sync`: this rank's waiting time for synchronization, per step
     ```
 
-    If input takes more than a tenth of a step and more than 2 ms, one log line and `report.html` say so, with advice.
+    If input takes more than a tenth of a step and more than 2 ms, one log line and `report.html`
+    say so, with advice.
 
-    Put it last in the list, on all ranks. Rank 0 writes, or its successor if it is lost, and gathers the timings of the others,
-    which TensorBoard shows as one run each. If only rank 0 has the callback, waiting for their input counts as `wait_s`.
+    Put it last in the list, on all ranks. Rank 0 writes, or its successor if it is lost, and
+    gathers the timings of the others, which TensorBoard shows as one run each. If only rank 0 has
+    the callback, waiting for their input counts as `wait_s`.
 
     Args:
-        directory: The output directory. It is created if necessary, and an existing report is replaced.
-        port: Where rank 0 serves the latest values to Prometheus during `fit`: `http://HOST:PORT/metrics`. Defaults to `None`.
+        directory: The output directory. It is created if necessary, and an existing report is
+            replaced.
+        port: Where rank 0 serves the latest values to Prometheus during `fit`:
+            `http://HOST:PORT/metrics`. Defaults to `None`.
 
     Attributes:
         is_on_all_ranks: Whether each of several ranks has this callback; set when `fit` starts.
@@ -79,9 +84,10 @@ class TrainingReport(keras.callbacks.Callback):
         ['report.html', 'report.png']
 
     Limits:
-        Horovod starts an all-reduce when all ranks have requested it, so its `wire_s` includes some waiting. With TensorFlow's own
-        strategies the whole step is `compute_s` and `input_s` is omitted; likewise with `distribute_datasets_from_function`. With
-        `steps_per_execution` on Keras 3, a batch may be read during the previous step, which also counts as input.
+        Horovod starts an all-reduce when all ranks have requested it, so its `wire_s` includes some
+        waiting. With TensorFlow's own strategies the whole step is `compute_s` and `input_s` is
+        omitted; likewise with `distribute_datasets_from_function`. With `steps_per_execution` on
+        Keras 3, a batch may be read during the previous step, which also counts as input.
     """
 
     is_replicated = True  # a joining worker receives its scalar attributes
@@ -90,7 +96,9 @@ class TrainingReport(keras.callbacks.Callback):
         super().__init__()
         patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
-            raise MissingPackageError("`TrainingReport` needs matplotlib: pip install 'tfdist[report]'.")
+            raise MissingPackageError(
+                "`TrainingReport` needs matplotlib: pip install 'tfdist[report]'."
+            )
         self.directory, self.port = local_folder(directory), port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
@@ -132,7 +140,9 @@ class TrainingReport(keras.callbacks.Callback):
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._end_count()
-        numbers = {name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0}
+        numbers = {
+            name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0
+        }
         rate = {"learning_rate": current_learning_rate(self.model.optimizer)}
         row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}
         self._rows.append({"epoch": epoch, **row})
@@ -154,11 +164,17 @@ class TrainingReport(keras.callbacks.Callback):
         self._writers, self._endpoint = {}, None
         if self._rows and self._is_chief():
             epochs = [int(row["epoch"]) for row in self._rows]
-            names = list(dict.fromkeys(name for row in self._rows for name in row if name != "epoch"))
+            names = list(
+                dict.fromkeys(name for row in self._rows for name in row if name != "epoch")
+            )
             columns = {name: [row.get(name, math.nan) for row in self._rows] for name in names}
-            title = f"{self.model.name}, {self.model.distribute_strategy.num_replicas_in_sync} replicas"
+            title = (
+                f"{self.model.name}, {self.model.distribute_strategy.num_replicas_in_sync} replicas"
+            )
             draw(self.directory / "report.png", title, epochs, columns)
-            write_page(self.directory / "report.html", title, epochs, columns, input_advice(self._rows[-1]))
+            write_page(
+                self.directory / "report.html", title, epochs, columns, input_advice(self._rows[-1])
+            )
 
     def get_state(self) -> dict[str, object]:
         """The state to save in a checkpoint: the epochs so far."""
@@ -173,7 +189,9 @@ class TrainingReport(keras.callbacks.Callback):
 
     def _write(self, epoch: int, row: dict[str, float]) -> None:
         """Writes the job's values and, if there are several ranks, one run for each."""
-        of_ranks = {str(rank): times for rank, times in enumerate(self._of_ranks) if len(self._of_ranks) > 1}
+        of_ranks = {
+            str(rank): times for rank, times in enumerate(self._of_ranks) if len(self._of_ranks) > 1
+        }
         endpoint = self._open_endpoint()
         for rank, numbers in {"": row, **of_ranks}.items():
             if rank not in self._writers:
@@ -191,12 +209,16 @@ class TrainingReport(keras.callbacks.Callback):
     def _counter_values(self) -> dict[str, float]:
         found = self._counters()
         for name in found.keys() & _PER_STEP:
-            found[name] = (found[name] - self._counters_before.get(name, 0.0)) / (self._steps or math.nan)
+            found[name] = (found[name] - self._counters_before.get(name, 0.0)) / (
+                self._steps or math.nan
+            )
         return found
 
     def _counters(self) -> dict[str, float]:
         components = runner_of(self.model.distribute_strategy).components
-        return {name: value for component in components for name, value in component.counters().items()}
+        return {
+            name: value for component in components for name, value in component.counters().items()
+        }
 
     def _begin_count(self) -> None:
         self._steps, self._spent_s, self._counters_before = 0, 0.0, self._counters()
@@ -212,17 +234,34 @@ class TrainingReport(keras.callbacks.Callback):
         scale = scale_of(self.model.optimizer)
         found = {} if scale is None else {"loss_scale": float(scale.numpy())}
         per_s = samples * self._steps / (self._spent_s or math.nan)
-        return {"batch_size": float(batch), "rows_per_s": per_s, "updates": float(self.model.optimizer.iterations.numpy()), **found}
+        return {
+            "batch_size": float(batch),
+            "rows_per_s": per_s,
+            "updates": float(self.model.optimizer.iterations.numpy()),
+            **found,
+        }
 
     def _times(self) -> dict[str, float]:
         steps = self._steps or math.nan
         counted = zip(self._now, self._before, strict=True)
-        input_s, wait_s, wire_s, handed_bytes = ((after - before) / steps for after, before in counted)
+        input_s, wait_s, wire_s, handed_bytes = (
+            (after - before) / steps for after, before in counted
+        )
         step_s = self._spent_s / steps
-        local = {"step_s": step_s, "compute_s": step_s - input_s - wait_s - wire_s, "wire_s": wire_s}
+        local = {
+            "step_s": step_s,
+            "compute_s": step_s - input_s - wait_s - wire_s,
+            "wire_s": wire_s,
+        }
         row = np.array([*local.values(), wait_s, input_s])
-        rows = group_of(self.model.distribute_strategy).all_gather_stacked(row) if self.is_on_all_ranks else row[np.newaxis]
-        self._of_ranks = [dict(zip((*local, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()]
+        rows = (
+            group_of(self.model.distribute_strategy).all_gather_stacked(row)
+            if self.is_on_all_ranks
+            else row[np.newaxis]
+        )
+        self._of_ranks = [
+            dict(zip((*local, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()
+        ]
         return {
             **local,
             "handed_bytes": handed_bytes,
@@ -230,8 +269,11 @@ class TrainingReport(keras.callbacks.Callback):
         }
 
 
-def split_waiting_time(input_s: float, wait_s: float, inputs_s: Sequence[float]) -> dict[str, float]:
-    """Splits this rank's waiting time in a step into the input time of the slowest rank, and the remainder.
+def split_waiting_time(
+    input_s: float, wait_s: float, inputs_s: Sequence[float]
+) -> dict[str, float]:
+    """Splits this rank's waiting time in a step into the input time of the slowest rank, and the
+    remainder.
 
     Example:
         >>> split_waiting_time(0.25, 0.75, [0.25, 0.75])
@@ -246,13 +288,16 @@ def split_waiting_time(input_s: float, wait_s: float, inputs_s: Sequence[float])
 
 
 def input_advice(row: Mapping[str, float]) -> str:
-    """The advice for an input-bound epoch; empty if input takes at most a tenth of a step, or at most 2 ms."""
+    """The advice for an input-bound epoch; empty if input takes at most a tenth of a step, or at
+    most 2 ms.
+    """
     input_s = row.get("input_s", 0.0)
     share = input_s / row["step_s"]
     if not (share > _INPUT_BOUND_SHARE and input_s > _FETCH_OVERHEAD_S):
         return ""
     where = f", longest on rank {row['input_rank']:.0f}" if "input_rank" in row else ""
     return (
-        f"Training waits for its input: {share:.0%} of a step in epoch {row['epoch'] + 1:.0f}{where}. Use "
-        "strategy.explain_input(dataset) to find unsharded transformations, and pass num_parallel_calls=tf.data.AUTOTUNE to map."
+        f"Training waits for its input: {share:.0%} of a step in epoch "
+        f"{row['epoch'] + 1:.0f}{where}. Use strategy.explain_input(dataset) to find unsharded "
+        "transformations, and pass num_parallel_calls=tf.data.AUTOTUNE to map."
     )

@@ -16,7 +16,9 @@ autodoc_mock_imports: list[str] = []
 
 
 def _fences(app, what, name, obj, options, lines):
-    """Docstrings draw their pictures between three backticks, as in Markdown; autodoc reads reStructuredText."""
+    """Docstrings draw their pictures between three backticks, as in Markdown; autodoc reads
+    reStructuredText.
+    """
     inside, result = False, []
     for line in lines:
         if line.strip() == "```":

@@ -3,8 +3,9 @@
     python examples/ablations.py                            two tasks, five seeds: about 50 minutes on two cores
     python examples/ablations.py --tasks text --methods LARS --seeds 1
 
-Each method is trained beside itself without the part that its paper adds. Prints mean and spread of the test accuracy, and what is
-lost. Writes ablations.json, which keeps the results of earlier runs, and ablations.png.
+Each method is trained beside itself without the part that its paper adds. Prints mean and spread of
+the test accuracy, and what is lost. Writes ablations.json, which keeps the results of earlier runs,
+and ablations.png.
 """
 
 import argparse
@@ -42,32 +43,61 @@ def main() -> None:
     stages = [tf.config.LogicalDeviceConfiguration()] * options.stages
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], stages)
     path = options.out / "ablations.json"
-    found: dict[str, dict[str, dict[str, list[float]]]] = json.loads(path.read_text()) if path.exists() else {}
+    found: dict[str, dict[str, dict[str, list[float]]]] = (
+        json.loads(path.read_text()) if path.exists() else {}
+    )
     for name in options.tasks:
         task = TASKS[name]()
         for method in options.methods:
-            accuracies = {variant: [] for variant in METHODS[method] if not options.variants or variant in options.variants}
+            accuracies = {
+                variant: []
+                for variant in METHODS[method]
+                if not options.variants or variant in options.variants
+            }
             if not accuracies:
                 continue
             for seed, variant in itertools.product(range(options.seeds), accuracies):
                 keras.utils.set_random_seed(seed)
-                accuracies[variant].append(100 * METHODS[method][variant](task).evaluate(*task.test, batch_size=1000, verbose=0)[1])
-                print(f"{name:7} {method:10} seed {seed}  {variant:32} {accuracies[variant][-1]:.2f} %", flush=True)
+                accuracies[variant].append(
+                    100
+                    * METHODS[method][variant](task).evaluate(
+                        *task.test, batch_size=1000, verbose=0
+                    )[1]
+                )
+                print(
+                    f"{name:7} {method:10} seed {seed}  {variant:32} "
+                    f"{accuracies[variant][-1]:.2f} %",
+                    flush=True,
+                )
             rows = found.setdefault(name, {}).get(method, {}) | accuracies
-            found[name][method] = {variant: rows[variant] for variant in METHODS[method] if variant in rows}
+            found[name][method] = {
+                variant: rows[variant] for variant in METHODS[method] if variant in rows
+            }
             path.write_text(json.dumps(found, indent=1) + "\n")
     report(found, options.out)
 
 
 def read_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Trains with five methods, and without what each of them adds.")
+    parser = argparse.ArgumentParser(
+        description="Trains with five methods, and without what each of them adds."
+    )
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=list(METHODS))
     variants = [variant for method in METHODS.values() for variant in method]
-    parser.add_argument("--variants", nargs="+", choices=variants, metavar="NAME", help="only these rows of the methods")
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the results")
+    parser.add_argument(
+        "--variants",
+        nargs="+",
+        choices=variants,
+        metavar="NAME",
+        help="only these rows of the methods",
+    )
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the results"
+    )
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--stages", type=int, choices=[2, 4, 8], default=4, help="of the pipeline, for SpecTrain")
+    parser.add_argument(
+        "--stages", type=int, choices=[2, 4, 8], default=4, help="of the pipeline, for SpecTrain"
+    )
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
     return options
@@ -78,25 +108,52 @@ def momentum(rate: float) -> Any:
 
 
 def network(task: Task, hidden: int, width: int) -> Any:
-    layers = [keras.layers.Dense(width, activation="relu", kernel_initializer="he_normal") for _ in range(hidden)]
+    layers = [
+        keras.layers.Dense(width, activation="relu", kernel_initializer="he_normal")
+        for _ in range(hidden)
+    ]
     classes = int(task.train[1].max()) + 1
-    return keras.Sequential([keras.Input(task.train[0].shape[1:]), *layers, keras.layers.Dense(classes, activation="softmax")])
+    return keras.Sequential(
+        [
+            keras.Input(task.train[0].shape[1:]),
+            *layers,
+            keras.layers.Dense(classes, activation="softmax"),
+        ]
+    )
 
 
 def annealed(task: Task, optimizer: Any, batch: int, *extra: Any, model: Any = None) -> Any:
     """Trains a model with cosine annealing."""
     model = model or network(task, hidden=2, width=256)
-    model.compile(optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
-    model.fit(*task.train, batch_size=batch, epochs=EPOCHS, verbose=0, callbacks=[callbacks.CosineAnnealing(EPOCHS), *extra])
+    model.compile(
+        optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False
+    )
+    model.fit(
+        *task.train,
+        batch_size=batch,
+        epochs=EPOCHS,
+        verbose=0,
+        callbacks=[callbacks.CosineAnnealing(EPOCHS), *extra],
+    )
     return model
 
 
 def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
     """Trains with a constant learning rate, and multiplies the batch size at some epochs."""
     model = network(task, hidden=2, width=256)
-    model.compile(momentum(0.02), "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False)
-    data = tfdist.data.rampable(tf.data.Dataset.from_tensor_slices(task.train).shuffle(len(task.train[0])), batch).prefetch(2)
-    model.fit(data, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=[callbacks.BatchSizeRamp(times)] if times else [])
+    model.compile(
+        momentum(0.02), "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False
+    )
+    data = tfdist.data.rampable(
+        tf.data.Dataset.from_tensor_slices(task.train).shuffle(len(task.train[0])), batch
+    ).prefetch(2)
+    model.fit(
+        data,
+        epochs=EPOCHS,
+        shuffle=False,
+        verbose=0,
+        callbacks=[callbacks.BatchSizeRamp(times)] if times else [],
+    )
     return model
 
 
@@ -104,7 +161,9 @@ def staged(task: Task, schedule: str, *, splits: bool = False) -> Any:
     """Trains a deeper model as a pipeline, with one stage per device."""
     stages = len(tf.config.list_logical_devices("CPU"))
     layers, balance = network(task, LAYERS - 1, width=128), [LAYERS // stages] * stages
-    model = PipelineModel(layers, None, schedule, 1, balance=balance, async_microbatches=stages if splits else 1)
+    model = PipelineModel(
+        layers, None, schedule, 1, balance=balance, async_microbatches=stages if splits else 1
+    )
     return annealed(task, momentum(0.01), BATCH // 2, model=model)
 
 
@@ -122,18 +181,26 @@ def dgc(**settings: Any) -> Any:
 
 METHODS = {
     "warm-up": {
-        "warm-up of 2 epochs": lambda task: annealed(task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)),
+        "warm-up of 2 epochs": lambda task: annealed(
+            task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)
+        ),
         "none": lambda task: annealed(task, momentum(task.large_rate), LARGE),
     },
     "LARS": {
-        "LARS": lambda task: annealed(task, LARS(0.1, trust_coefficient=0.24), LARGE, callbacks.LearningRateWarmup(2)),
-        "one rate for all layers": lambda task: annealed(task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)),
+        "LARS": lambda task: annealed(
+            task, LARS(0.1, trust_coefficient=0.24), LARGE, callbacks.LearningRateWarmup(2)
+        ),
+        "one rate for all layers": lambda task: annealed(
+            task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)
+        ),
     },
     "DGC": {
         "DGC, flushed momentum": lambda task: annealed(task, dgc(flush_momentum=True), BATCH),
         "DGC": lambda task: annealed(task, dgc(), BATCH),
         "what is not sent is forgotten": lambda task: annealed(task, dgc(), BATCH, DropResiduals()),
-        "without correction and masking": lambda task: annealed(task, dgc(momentum_correction=False), BATCH),
+        "without correction and masking": lambda task: annealed(
+            task, dgc(momentum_correction=False), BATCH
+        ),
         "momentum SGD, all is sent": lambda task: annealed(task, momentum(0.03), BATCH),
     },
     "batch ramp": {
@@ -148,11 +215,16 @@ METHODS = {
     },
 }
 """Each method, followed by its ablations."""
-TASKS = {"images": lambda: Task(*load_images(), large_rate=0.8), "text": lambda: Task(*load_text(), large_rate=4.0)}
+TASKS = {
+    "images": lambda: Task(*load_images(), large_rate=0.8),
+    "text": lambda: Task(*load_text(), large_rate=4.0),
+}
 
 
 def report(found: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Path) -> None:
-    methods = [method for method in METHODS if any(method in by_method for by_method in found.values())]
+    methods = [
+        method for method in METHODS if any(method in by_method for by_method in found.values())
+    ]
     size = 7 * len(found), 1.3 * len(methods)
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(len(methods), len(found), squeeze=False)
@@ -164,7 +236,11 @@ def report(found: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Pat
                 mean, spread = statistics.mean(accuracies), statistics.pstdev(accuracies)
                 points = mean - statistics.mean(next(iter(variants.values())))
                 print(f"  {variant:34} {mean:6.2f} % +- {spread:.2f}   {points:+.2f} points")
-            panel.boxplot(list(variants.values())[::-1], orientation="horizontal", tick_labels=list(variants)[::-1])
+            panel.boxplot(
+                list(variants.values())[::-1],
+                orientation="horizontal",
+                tick_labels=list(variants)[::-1],
+            )
             panel.set_title(f"{task}: {method}", fontsize=10)
         panels[-1, column].set_xlabel("test accuracy, %")
     figure.savefig(out / "ablations.png", dpi=120)

@@ -17,9 +17,11 @@ Split = tuple[np.ndarray, np.ndarray]
 
 
 def load_text(samples: int = 50_000) -> tuple[Split, Split]:
-    """Training samples from Python's documentation, and 10,000 test samples from other parts: 16 characters and the next.
+    """Training samples from Python's documentation, and 10,000 test samples from other parts: 16
+    characters and the next.
 
-    Characters are one-hot over 29 classes: lowercase letters, the space, the full stop, and anything else.
+    Characters are one-hot over 29 classes: lowercase letters, the space, the full stop, and
+    anything else.
     """
     from pydoc_data.topics import topics
 
@@ -28,20 +30,27 @@ def load_text(samples: int = 50_000) -> tuple[Split, Split]:
     offsets = np.random.default_rng(0).permutation(len(letters) - WINDOW)
     is_test = offsets // BLOCK % 5 == 0
     offsets = np.concatenate([offsets[~is_test][:samples], offsets[is_test][:10_000]])
-    x = np.eye(len(ALPHABET) + 1, dtype="float32")[letters[offsets[:, None] + np.arange(WINDOW)]].reshape(len(offsets), -1)
+    x = np.eye(len(ALPHABET) + 1, dtype="float32")[
+        letters[offsets[:, None] + np.arange(WINDOW)]
+    ].reshape(len(offsets), -1)
     y = letters[offsets + WINDOW]
     return (x[:samples], y[:samples]), (x[samples:], y[samples:])
 
 
 def load_images(samples: int = 50_000) -> tuple[Split, Split]:
-    """Training images and 10,000 test images of 576 pixels, with their labels; the same on every rank.
+    """Training images and 10,000 test images of 576 pixels, with their labels.
 
-    They are letters and digits, 62 classes in 21 fonts, rotated, sheared, squeezed, shifted and noisy.
+    The same on every rank.
+
+    They are letters and digits, 62 classes in 21 fonts, rotated, sheared, squeezed, shifted and
+    noisy.
     """
     random = np.random.default_rng(0)
     glyphs = [[_glyph(path, each) for path in _fonts()] for each in CLASSES]
     labels = random.integers(len(CLASSES), size=samples + 10_000)
-    images = np.stack([_distorted(glyphs[label][random.integers(len(glyphs[0]))], random) for label in labels])
+    images = np.stack(
+        [_distorted(glyphs[label][random.integers(len(glyphs[0]))], random) for label in labels]
+    )
     images = images.reshape(len(labels), -1).astype("float32") / 255
     images += random.normal(0, 0.1, images.shape).astype("float32")
     images = (images - images[:samples].mean()) / images[:samples].std()
@@ -63,7 +72,9 @@ def _glyph(font: pathlib.Path, character: str) -> Any:
 
     image = Image.new("L", (LARGE, LARGE))
     centre = LARGE / 2, LARGE / 2 + 10
-    ImageDraw.Draw(image).text(centre, character, fill=255, font=ImageFont.truetype(str(font), 32), anchor="ms")
+    ImageDraw.Draw(image).text(
+        centre, character, fill=255, font=ImageFont.truetype(str(font), 32), anchor="ms"
+    )
     return image
 
 
@@ -76,5 +87,10 @@ def _distorted(glyph: Any, random: np.random.Generator) -> np.ndarray:
     matrix = turn @ np.array([[1, shear], [0, 1]]) * scale
     start = LARGE / 2 - matrix @ (SIDE / 2 + random.normal(0, 0.8, 2))
     (a, b), (d, e) = matrix
-    changed = glyph.transform((SIDE, SIDE), Image.Transform.AFFINE, (a, b, start[0], d, e, start[1]), Image.Resampling.BILINEAR)
+    changed = glyph.transform(
+        (SIDE, SIDE),
+        Image.Transform.AFFINE,
+        (a, b, start[0], d, e, start[1]),
+        Image.Resampling.BILINEAR,
+    )
     return np.asarray(changed)

@@ -24,7 +24,10 @@ def main() -> None:
         "PowerSGD": "powersgd",
         "PowerSGD without feedback": PowerSGD(error_feedback=False),
     }
-    compare({name: {"compression": compression} for name, compression in variants.items()}, "compression")
+    compare(
+        {name: {"compression": compression} for name, compression in variants.items()},
+        "compression",
+    )
 
 
 if __name__ == "__main__":

@@ -2,9 +2,10 @@
 
     tfdist run -np 3 --min-np 1 --max-np 3 examples/elastic.py
 
-The first worker kills itself in the third epoch, and the others repeat the interrupted step without it. Ten seconds later the
-launcher starts a replacement, which joins them. Prints the number of ranks and the longest step of some epochs.
-Two minutes on two cores; ends with a test accuracy of at least 0.97.
+The first worker kills itself in the third epoch, and the others repeat the interrupted step without
+it. Ten seconds later the launcher starts a replacement, which joins them. Prints the number of
+ranks and the longest step of some epochs. Two minutes on two cores; ends with a test accuracy of at
+least 0.97.
 """
 
 import json
@@ -34,14 +35,20 @@ class KillFirstWorker(keras.callbacks.Callback):
     """Kills the first process in the middle of the third epoch."""
 
     def on_train_batch_end(self, batch, logs=None):
-        number = json.loads(os.environ["TF_CONFIG"])["task"]["index"] if "TF_CONFIG" in os.environ else None
+        number = (
+            json.loads(os.environ["TF_CONFIG"])["task"]["index"]
+            if "TF_CONFIG" in os.environ
+            else None
+        )
         if number == 0 and self.model.optimizer.iterations == 150:
             print("Process 0 is gone.", flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Report(keras.callbacks.Callback):
-    """Prints the number of ranks and the longest step, when the ranks change and every tenth epoch."""
+    """Prints the number of ranks and the longest step, when the ranks change and every tenth
+    epoch.
+    """
 
     ranks = 0
 
@@ -55,7 +62,10 @@ class Report(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy
         if strategy.is_chief and (strategy.size != self.ranks or epoch % 10 == 9):
-            summary = f"{strategy.size} ranks, longest step {self.longest_s:.2f} s, accuracy {logs['accuracy']:.3f}"
+            summary = (
+                f"{strategy.size} ranks, longest step {self.longest_s:.2f} s, accuracy "
+                f"{logs['accuracy']:.3f}"
+            )
             print(f"epoch {epoch + 1}: {summary}", flush=True)
         self.ranks = strategy.size
 

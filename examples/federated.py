@@ -3,8 +3,9 @@
     tfdist run -np 2 python examples/federated.py               five seeds: about 10 minutes on two cores
     tfdist run -np 2 python examples/federated.py --seeds 1
 
-Compares FedAvg with FedProx, whose proximal term keeps clients near the global weights. The server uses momentum, since a round
-may miss some digits. Prints the final test accuracy, and the number of rounds to 90 %. Writes federated.png.
+Compares FedAvg with FedProx, whose proximal term keeps clients near the global weights. The server
+uses momentum, since a round may miss some digits. Prints the final test accuracy, and the number of
+rounds to 90 %. Writes federated.png.
 """
 
 import argparse
@@ -31,7 +32,10 @@ def main() -> None:
     parts = np.split(np.argsort(y, kind="stable"), 2 * CLIENTS)  # each of one digit, or two
 
     def create_clients(indices: list[np.ndarray], seed: int) -> list[tf.data.Dataset]:
-        return [tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20) for own in indices]
+        return [
+            tf.data.Dataset.from_tensor_slices((x[own], y[own])).shuffle(400, seed=seed).batch(20)
+            for own in indices
+        ]
 
     found: dict[str, list[list[float]]] = {}
     for name, proximal in (("FedAvg", 0.0), ("FedProx", options.proximal)):
@@ -43,13 +47,24 @@ def main() -> None:
             clients = functools.partial(create_clients, indices, seed)
             momentum = functools.partial(keras.optimizers.SGD, 0.3, momentum=0.9)
             sync = tfdist.sync.FederatedAveraging(
-                local_epochs=2, fraction=0.25, proximal=proximal, outer_optimizer=momentum, clients=clients, seed=seed
+                local_epochs=2,
+                fraction=0.25,
+                proximal=proximal,
+                outer_optimizer=momentum,
+                clients=clients,
+                seed=seed,
             )
             strategy = tfdist.HierarchicalStrategy(sync=sync)
             with strategy.scope():
                 model = build_model(keras)
-                model.compile(keras.optimizers.SGD(0.1), "sparse_categorical_crossentropy", metrics=["accuracy"])
-            history = model.fit(epochs=options.rounds, verbose=0, validation_data=test, validation_batch_size=1000).history
+                model.compile(
+                    keras.optimizers.SGD(0.1),
+                    "sparse_categorical_crossentropy",
+                    metrics=["accuracy"],
+                )
+            history = model.fit(
+                epochs=options.rounds, verbose=0, validation_data=test, validation_batch_size=1000
+            ).history
             found.setdefault(name, []).append(history["val_accuracy"])
             if strategy.is_chief:
                 print(f"{name}, seed {seed}: {100 * history['val_accuracy'][-1]:.1f} %", flush=True)
@@ -58,8 +73,12 @@ def main() -> None:
 
 
 def read_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Federated averaging of clients with two digits each.")
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot")
+    parser = argparse.ArgumentParser(
+        description="Federated averaging of clients with two digits each."
+    )
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot"
+    )
     parser.add_argument("--proximal", type=float, default=0.01)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--seeds", type=int, default=5)
@@ -85,21 +104,38 @@ def report(found: dict[str, list[list[float]]], options: argparse.Namespace) -> 
     figure = Figure(figsize=(6, 4), layout="constrained")
     panel = figure.subplots()
     for name, runs in found.items():
-        ends, reached = [100 * statistics.mean(run[-10:]) for run in runs], [rounds_to_target(run) for run in runs]
+        ends, reached = (
+            [100 * statistics.mean(run[-10:]) for run in runs],
+            [rounds_to_target(run) for run in runs],
+        )
         mean, spread = statistics.mean(ends), statistics.pstdev(ends)
-        print(f"{name:8} {mean:.2f} % +- {spread:.2f} in the last ten rounds; {100 * TARGET:.0f} % after {reached} rounds")
+        print(
+            f"{name:8} {mean:.2f} % +- {spread:.2f} in the last ten rounds; {100 * TARGET:.0f} % "
+            f"after {reached} rounds"
+        )
         rounds = range(1, options.rounds + 1)
         middle = np.median(runs, 0)
-        panel.plot(rounds, 100 * middle, label=f"{name}: {100 * TARGET:.0f} % after {np.median(reached):.0f} rounds")
+        panel.plot(
+            rounds,
+            100 * middle,
+            label=f"{name}: {100 * TARGET:.0f} % after {np.median(reached):.0f} rounds",
+        )
         panel.fill_between(rounds, 100 * np.min(runs, 0), 100 * np.max(runs, 0), alpha=0.2)
     panel.axhline(100 * TARGET, color="black", linestyle="--")
-    panel.set(xlabel="round", ylabel="test accuracy, %", ylim=(40, 100), title=f"{CLIENTS} clients with two digits each, 5 a round")
+    panel.set(
+        xlabel="round",
+        ylabel="test accuracy, %",
+        ylim=(40, 100),
+        title=f"{CLIENTS} clients with two digits each, 5 a round",
+    )
     panel.legend()
     figure.savefig(options.out / "federated.png", dpi=120)
 
 
 def rounds_to_target(accuracies: list[float]) -> float:
-    return next((index for index, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET), float("inf"))
+    return next(
+        (index for index, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET), float("inf")
+    )
 
 
 if __name__ == "__main__":

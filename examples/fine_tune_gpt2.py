@@ -1,11 +1,13 @@
-"""Fine-tunes distilgpt2 with KerasHub on Python's language reference, then generates text and saves a preset.
+"""Fine-tunes distilgpt2 with KerasHub on Python's language reference, then generates text and saves
+a preset.
 
     pip install '.[hub,cli,mpi]'
     tfdist run -np 2 examples/fine_tune_gpt2.py                                   all weights
     tfdist run -np 2 examples/fine_tune_gpt2.py --lora 4                          LoRA of rank 4
     tfdist run -np 2 examples/fine_tune_gpt2.py --shard weights --text book.txt   less memory, and your own text
 
-Without the call of `tfdist.distribute` it is an ordinary KerasHub script. The first run downloads 350 MB from Hugging Face.
+Without the call of `tfdist.distribute` it is an ordinary KerasHub script. The first run downloads
+350 MB from Hugging Face.
 """
 
 import argparse
@@ -22,18 +24,37 @@ SHARDING = {"none": {}, "optimizer": {"shard_optimizer": True}, "weights": {"sha
 
 
 def load_passages(file: pathlib.Path | None, length: int) -> list[str]:
-    """Splits a text into passages of about `length` tokens; the model's preprocessor pads or truncates them."""
-    words = (file.read_text(encoding="utf-8") if file else " ".join(topics[name] for name in sorted(topics))).split()
+    """Splits a text into passages of about `length` tokens.
+
+    The model's preprocessor pads or truncates them.
+    """
+    words = (
+        file.read_text(encoding="utf-8")
+        if file
+        else " ".join(topics[name] for name in sorted(topics))
+    ).split()
     count = max(1, length * 2 // 3)
     return [" ".join(words[start : start + count]) for start in range(0, len(words), count)]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--preset", default="hf://distilbert/distilgpt2", help="the name or folder of a causal language model")
-    parser.add_argument("--text", type=pathlib.Path, metavar="FILE", help="a UTF-8 file to train on")
-    parser.add_argument("--lora", type=int, default=0, metavar="RANK", help="train only LoRA adapters of this rank")
-    parser.add_argument("--shard", choices=SHARDING, default="none", help="set shard_optimizer or shard_weights")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--preset",
+        default="hf://distilbert/distilgpt2",
+        help="the name or folder of a causal language model",
+    )
+    parser.add_argument(
+        "--text", type=pathlib.Path, metavar="FILE", help="a UTF-8 file to train on"
+    )
+    parser.add_argument(
+        "--lora", type=int, default=0, metavar="RANK", help="train only LoRA adapters of this rank"
+    )
+    parser.add_argument(
+        "--shard", choices=SHARDING, default="none", help="set shard_optimizer or shard_weights"
+    )
     parser.add_argument("--steps", type=int, default=50)
     parser.add_argument("--batch-size", type=int, default=8, help="the global batch size")
     parser.add_argument("--length", type=int, default=64, help="tokens per sequence")
@@ -47,7 +68,12 @@ def main() -> None:
     tfdist.distribute(**SHARDING[args.shard])  # the added line
 
     keras.utils.set_random_seed(0)
-    dataset = tf.data.Dataset.from_tensor_slices(passages).shuffle(len(passages)).repeat().batch(args.batch_size)
+    dataset = (
+        tf.data.Dataset.from_tensor_slices(passages)
+        .shuffle(len(passages))
+        .repeat()
+        .batch(args.batch_size)
+    )
     model = keras_hub.models.CausalLM.from_preset(args.preset)
     model.preprocessor.sequence_length = args.length
     if args.lora:

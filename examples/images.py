@@ -3,7 +3,8 @@
     tfdist run -np 2 examples/images.py photos
     tfdist run -np 2 examples/images.py             draws 2,100 circles, squares and triangles first; about a minute on two cores
 
-Each rank decodes its own part of each batch. Prints the images a second, and what share of a step was spent waiting for them.
+Each rank decodes its own part of each batch. Prints the images a second, and what share of a step
+was spent waiting for them.
 """
 
 import argparse
@@ -32,15 +33,21 @@ def main() -> None:
     options = read_options()
     strategy = tfdist.distribute()  # tfdist: above the dataset and the model
     train, test = keras.utils.image_dataset_from_directory(
-        options.folder or draw_shapes(options.out), validation_split=0.2, subset="both", seed=1, image_size=SIZE
+        options.folder or draw_shapes(options.out),
+        validation_split=0.2,
+        subset="both",
+        seed=1,
+        image_size=SIZE,
     )
     model = build_model(len(train.class_names))
     report = TrainingReport(options.out)
-    model.fit(train, epochs=options.epochs, validation_data=test, shuffle=False, callbacks=[report])  # `train` is shuffled
+    # `train` is shuffled.
+    model.fit(train, epochs=options.epochs, validation_data=test, shuffle=False, callbacks=[report])
     if strategy.is_chief:
         last = report.get_state()["rows"][-1]
         print(
-            f"{last['batch_size'] / last['step_s']:.0f} images a second, {last['input_s'] / last['step_s']:.0%} of a step waiting"
+            f"{last['batch_size'] / last['step_s']:.0f} images a second, "
+            f"{last['input_s'] / last['step_s']:.0%} of a step waiting"
         )
         print(f"test accuracy: {last['val_accuracy']:.4f}")
 
@@ -49,7 +56,9 @@ def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Trains a small network on a folder of images.")
     parser.add_argument("folder", nargs="?", help="a folder with a folder for each class")
     parser.add_argument("--epochs", type=int, default=3)
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the report")
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the report"
+    )
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
     return options
@@ -68,24 +77,33 @@ def build_model(classes: int) -> keras.Model:
             layers.Dense(classes, activation="softmax"),
         ]
     )
-    model.compile(keras.optimizers.Adam(0.003), "sparse_categorical_crossentropy", metrics=["accuracy"])
+    model.compile(
+        keras.optimizers.Adam(0.003), "sparse_categorical_crossentropy", metrics=["accuracy"]
+    )
     return model
 
 
 def draw_shapes(out: pathlib.Path) -> pathlib.Path:
-    """Makes a folder of images. All ranks draw the same, and use what the first of them has drawn."""
+    """Makes a folder of images.
+
+    All ranks draw the same, and use what the first of them has drawn.
+    """
     with tempfile.TemporaryDirectory(dir=out) as folder:
         random = np.random.default_rng(0)
         for name, is_inside in SHAPES.items():
             os.makedirs(f"{folder}/shapes/{name}")
             for number in range(IMAGES):
-                keras.utils.save_img(f"{folder}/shapes/{name}/{number}.jpg", draw(is_inside, random), scale=False)
+                keras.utils.save_img(
+                    f"{folder}/shapes/{name}/{number}.jpg", draw(is_inside, random), scale=False
+                )
         with contextlib.suppress(OSError):  # it is there
             os.rename(f"{folder}/shapes", out / "shapes")
     return out / "shapes"
 
 
-def draw(is_inside: Callable[[np.ndarray, np.ndarray], np.ndarray], random: np.random.Generator) -> np.ndarray:
+def draw(
+    is_inside: Callable[[np.ndarray, np.ndarray], np.ndarray], random: np.random.Generator
+) -> np.ndarray:
     """A light shape of any size, somewhere on dark and noisy paper."""
     y, x = np.mgrid[: SIZE[0], : SIZE[1]]
     left, top, radius = random.uniform((20, 20, 10), (44, 44, 20))

@@ -1,11 +1,13 @@
-"""Compares five optimizers across batch sizes, by the steps and seconds to a target training accuracy.
+"""Compares five optimizers across batch sizes, by the steps and seconds to a target training
+accuracy.
 
     python examples/large_batch.py                       the table of the documentation: about 35 minutes on two cores
     python examples/large_batch.py --seeds 1 --batches 512 --tasks images
 
-A network with eight hidden layers trains on 4,000 MNIST images to 97.5 %. A small one predicts the class of the next character
-of Python's documentation, to 72 %. For each batch size, each optimizer tries four learning rates, and uses the best of them
-for all seeds. Prints means, and writes large_batch.png.
+A network with eight hidden layers trains on 4,000 MNIST images to 97.5 %. A small one predicts the
+class of the next character of Python's documentation, to 72 %. For each batch size, each optimizer
+tries four learning rates, and uses the best of them for all seeds. Prints means, and writes
+large_batch.png.
 """
 
 import argparse
@@ -41,16 +43,26 @@ OPTIMIZERS = {
     "LARS": (lambda rate: LARS(rate, trust_coefficient=0.24), (0.1, 0.05, 0.2, 0.02)),
     "Lamb": (keras.optimizers.Lamb, (0.01, 0.003, 0.03, 0.001)),
     "Muon": (keras.optimizers.Muon, (0.01, 0.003, 0.03, 0.001)),
-    "K-FAC": (lambda rate: KFAC(rate, factor_update_steps=2, inverse_update_steps=10), (0.1, 0.03, 0.3, 0.01)),
+    "K-FAC": (
+        lambda rate: KFAC(rate, factor_update_steps=2, inverse_update_steps=10),
+        (0.1, 0.03, 0.3, 0.01),
+    ),
 }
 
 
 class Until(keras.callbacks.Callback):
-    """Stops `fit` at a target accuracy, and records the steps and seconds to it; inf if it is not reached."""
+    """Stops `fit` at a target accuracy, and records the steps and seconds to it; inf if it is not
+    reached.
+    """
 
     def __init__(self, data: Any, accuracy: float, every_steps: int, max_steps: float) -> None:
         super().__init__()
-        self._data, self._accuracy, self._every_steps, self._max_steps = data, accuracy, every_steps, max_steps
+        self._data, self._accuracy, self._every_steps, self._max_steps = (
+            data,
+            accuracy,
+            every_steps,
+            max_steps,
+        )
         self._steps, self._begun_s = 0, time.perf_counter()
         self.steps = self.seconds = math.inf
 
@@ -77,7 +89,9 @@ class Trainer:
         x, y = task.data
         self._model.fit(x[:batch], y[:batch], batch_size=batch, verbose=0)
         self._model.predict_on_batch(x[:4000])
-        self._zeros = [np.zeros_like(variable.numpy()) for variable in self._model.optimizer.variables]
+        self._zeros = [
+            np.zeros_like(variable.numpy()) for variable in self._model.optimizer.variables
+        ]
 
     def search(self, rates: Sequence[float]) -> float:
         """The learning rate that reaches the target first; a run is stopped once it cannot win."""
@@ -94,40 +108,62 @@ class Trainer:
             variable.assign(zero)
         self._model.optimizer.learning_rate = rate
         x, y = self._task.data
-        until = Until((x[:4000], y[:4000]), self._task.accuracy, max(1, 2048 // self._batch), max_steps)
+        until = Until(
+            (x[:4000], y[:4000]), self._task.accuracy, max(1, 2048 // self._batch), max_steps
+        )
         self._model.fit(x, y, batch_size=self._batch, epochs=STEPS, verbose=0, callbacks=[until])
         return until
 
 
 def main() -> None:
     options = read_options()
-    tasks = {"images": Task(load_images()[0], images_model, 0.975), "text": Task(load_text()[0], text_model, 0.72)}
+    tasks = {
+        "images": Task(load_images()[0], images_model, 0.975),
+        "text": Task(load_text()[0], text_model, 0.72),
+    }
     found: dict[tuple[str, int, str], list[Until]] = {}
     for task in options.tasks:
         for batch in options.batches:
             for name, (create, rates) in OPTIMIZERS.items():
                 trainer = Trainer(tasks[task], create(rates[0]), batch)
                 rate = trainer.search(rates)
-                runs = found[task, batch, name] = [trainer.run(rate, seed) for seed in range(options.seeds)]
-                steps, seconds = (statistics.mean(getattr(run, what) for run in runs) for what in ("steps", "seconds"))
-                print(f"{task:7} batch {batch:5}  {name:6} {steps:7.0f} steps {seconds:7.1f} s   rate {rate}", flush=True)
+                runs = found[task, batch, name] = [
+                    trainer.run(rate, seed) for seed in range(options.seeds)
+                ]
+                steps, seconds = (
+                    statistics.mean(getattr(run, what) for run in runs)
+                    for what in ("steps", "seconds")
+                )
+                print(
+                    f"{task:7} batch {batch:5}  {name:6} {steps:7.0f} steps {seconds:7.1f} s   "
+                    f"rate {rate}",
+                    flush=True,
+                )
     report(found, options)
 
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Compares optimizers by batch size.")
     parser.add_argument("--batches", type=int, nargs="+", default=[64, 512, 2048])
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot")
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot"
+    )
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--tasks", nargs="+", choices=["images", "text"], default=["images", "text"])
+    parser.add_argument(
+        "--tasks", nargs="+", choices=["images", "text"], default=["images", "text"]
+    )
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
     return options
 
 
 def images_model(keras):
-    hidden = [keras.layers.Dense(128, activation="relu", kernel_initializer="he_normal") for _ in range(8)]
-    return keras.Sequential([keras.Input((784,)), *hidden, keras.layers.Dense(10, activation="softmax")])
+    hidden = [
+        keras.layers.Dense(128, activation="relu", kernel_initializer="he_normal") for _ in range(8)
+    ]
+    return keras.Sequential(
+        [keras.Input((784,)), *hidden, keras.layers.Dense(10, activation="softmax")]
+    )
 
 
 def report(found: dict[tuple[str, int, str], list[Until]], options: argparse.Namespace) -> None:
@@ -135,11 +171,24 @@ def report(found: dict[tuple[str, int, str], list[Until]], options: argparse.Nam
     panels = figure.subplots(1, len(options.tasks), squeeze=False)
     for task, panel in zip(options.tasks, panels[0], strict=True):
         for name in OPTIMIZERS:
-            steps = {batch: [run.steps for run in found[task, batch, name]] for batch in sorted(options.batches)}
-            steps = {batch: each for batch, each in steps.items() if math.isfinite(sum(each))}  # all seeds got there
+            steps = {
+                batch: [run.steps for run in found[task, batch, name]]
+                for batch in sorted(options.batches)
+            }
+            # All seeds got there.
+            steps = {batch: each for batch, each in steps.items() if math.isfinite(sum(each))}
             spreads = [np.std(each) for each in steps.values()]
-            panel.errorbar(list(steps), [np.mean(each) for each in steps.values()], spreads, marker="o", capsize=3, label=name)
-        panel.set(xscale="log", yscale="log", xlabel="global batch size", ylabel="steps", title=task)
+            panel.errorbar(
+                list(steps),
+                [np.mean(each) for each in steps.values()],
+                spreads,
+                marker="o",
+                capsize=3,
+                label=name,
+            )
+        panel.set(
+            xscale="log", yscale="log", xlabel="global batch size", ylabel="steps", title=task
+        )
         panel.set_xticks(options.batches, options.batches)
         panel.minorticks_off()
         panel.legend()

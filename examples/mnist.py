@@ -4,7 +4,8 @@
     horovodrun -np 2 python examples/mnist.py            two processes
     tfdist run -np 2 examples/mnist.py                   the same by the launcher that is here
 
-About a minute on two cores; ends with a test accuracy of at least 0.97. Writes mnist.keras and mnist.png.
+About a minute on two cores; ends with a test accuracy of at least 0.97. Writes mnist.keras and
+mnist.png.
 """
 
 import argparse
@@ -55,10 +56,19 @@ def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Trains a small network on 5,000 MNIST images.")
     parser.add_argument("--batch-size", type=int, default=64, help="global batch size")
     parser.add_argument("--checkpoints", help="folder from which a preempted job resumes")
-    parser.add_argument("--devices", type=int, default=1, help="logical CPUs that each process makes of its CPU")
+    parser.add_argument(
+        "--devices", type=int, default=1, help="logical CPUs that each process makes of its CPU"
+    )
     parser.add_argument("--epochs", type=int, default=10)
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the model and the plot")
-    parser.add_argument("--rate", type=float, default=0.004, help="learning rate of Adam at the start")
+    parser.add_argument(
+        "--out",
+        type=pathlib.Path,
+        default=pathlib.Path("results"),
+        help="folder for the model and the plot",
+    )
+    parser.add_argument(
+        "--rate", type=float, default=0.004, help="learning rate of Adam at the start"
+    )
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
@@ -68,7 +78,9 @@ def read_options() -> argparse.Namespace:
 def split_cpu(count: int) -> None:
     """Makes several logical devices of the CPU, as a stand-in for several GPUs."""
     cpu = tf.config.list_physical_devices("CPU")[0]
-    tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * count)
+    tf.config.set_logical_device_configuration(
+        cpu, [tf.config.LogicalDeviceConfiguration()] * count
+    )
 
 
 def build_model(keras, rate: float):

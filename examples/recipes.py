@@ -5,8 +5,9 @@
     python examples/recipes.py restarts         warm restarts, and resets of the optimizer state: 2 minutes
     OMP_NUM_THREADS=1 mpirun -np 4 python examples/recipes.py dgc       99.9 % gradient sparsity: 20 minutes
 
-Prints mean and spread of the test accuracy over five seeds, after 14 and after 30 epochs; how many points it is above that of the
-baseline; and the updates. Writes one-hour.png, or what the recipe is called. `--seeds 1` takes a fifth of the time.
+Prints mean and spread of the test accuracy over five seeds, after 14 and after 30 epochs; how many
+points it is above that of the baseline; and the updates. Writes one-hour.png, or what the recipe is
+called. `--seeds 1` takes a fifth of the time.
 """
 
 import argparse
@@ -52,16 +53,36 @@ def momentum(rate: float) -> Any:
 
 
 def one_hour(batch: int, *warmup: Any) -> Variant:
-    """What trained ImageNet in one hour (Goyal et al. 2017, arXiv 1706.02677), from a rate that was found for a batch of 64."""
+    """What trained ImageNet in one hour (Goyal et al. 2017, arXiv 1706.02677), from a rate that was
+    found for a batch of 64.
+    """
     rate = [callbacks.LearningRateScaling(64), *warmup, callbacks.StepDecay({20: 0.1, 27: 0.1})]
-    return Variant(keras.optimizers.SGD(0.01, momentum=0.9, nesterov=True), rate, batch, hidden=4, initializer="he_normal")
+    return Variant(
+        keras.optimizers.SGD(0.01, momentum=0.9, nesterov=True),
+        rate,
+        batch,
+        hidden=4,
+        initializer="he_normal",
+    )
 
 
 def annealed(optimizer: Any) -> Variant:
-    return Variant(optimizer, [keras.callbacks.LearningRateScheduler(lambda e: 0.05 * (1 + np.cos(np.pi * e / EPOCHS)) / 2)])
+    return Variant(
+        optimizer,
+        [
+            keras.callbacks.LearningRateScheduler(
+                lambda e: 0.05 * (1 + np.cos(np.pi * e / EPOCHS)) / 2
+            )
+        ],
+    )
 
 
-SPARSE = {"learning_rate": 0.05, "momentum": 0.9, "sparsity": 0.999, "rampup_steps": math.ceil(4000 / 64)}
+SPARSE = {
+    "learning_rate": 0.05,
+    "momentum": 0.9,
+    "sparsity": 0.999,
+    "rampup_steps": math.ceil(4000 / 64),
+}
 RECIPES = {
     "one-hour": {
         "batch 64": lambda: one_hour(64),
@@ -69,18 +90,33 @@ RECIPES = {
         "batch 1,024, warm-up": lambda: one_hour(1024, callbacks.LearningRateWarmup(5)),
     },
     "batch-ramp": {
-        "rate decay": lambda: Variant(momentum(0.05), [callbacks.StepDecay({10: 1 / 4, 20: 1 / 4})], batched=tf.data.Dataset.batch),
-        "batch ramp": lambda: Variant(momentum(0.05), [callbacks.BatchSizeRamp({10: 4, 20: 4})], batched=tfdist.data.rampable),
+        "rate decay": lambda: Variant(
+            momentum(0.05),
+            [callbacks.StepDecay({10: 1 / 4, 20: 1 / 4})],
+            batched=tf.data.Dataset.batch,
+        ),
+        "batch ramp": lambda: Variant(
+            momentum(0.05), [callbacks.BatchSizeRamp({10: 4, 20: 4})], batched=tfdist.data.rampable
+        ),
     },
     "restarts": {
-        "one cosine": lambda: Variant(momentum(0.1), [callbacks.CosineAnnealing(EPOCHS)], batch=128),
-        "warm restarts": lambda: Variant(momentum(0.1), [callbacks.CosineAnnealing(2, T_mult=2)], batch=128),
+        "one cosine": lambda: Variant(
+            momentum(0.1), [callbacks.CosineAnnealing(EPOCHS)], batch=128
+        ),
+        "warm restarts": lambda: Variant(
+            momentum(0.1), [callbacks.CosineAnnealing(2, T_mult=2)], batch=128
+        ),
         "warm restarts, momentum forgotten": lambda: Variant(
-            momentum(0.1), [callbacks.CosineAnnealing(2, T_mult=2), callbacks.OptimizerRestart(epochs=[2, 6, 14])], batch=128
+            momentum(0.1),
+            [callbacks.CosineAnnealing(2, T_mult=2), callbacks.OptimizerRestart(epochs=[2, 6, 14])],
+            batch=128,
         ),
         "one cosine, RMSprop to SGD": lambda: Variant(
             RMSpropToSGD(0.1),
-            [callbacks.CosineAnnealing(EPOCHS), callbacks.OptimizerHandover(center_epoch=4, period_epochs=4)],
+            [
+                callbacks.CosineAnnealing(EPOCHS),
+                callbacks.OptimizerHandover(center_epoch=4, period_epochs=4),
+            ],
             batch=128,
         ),
     },
@@ -89,7 +125,9 @@ RECIPES = {
         "DGC, flushed momentum": lambda: annealed(DGC(**SPARSE, flush_momentum=True)),
         "DGC": lambda: annealed(DGC(**SPARSE)),
         "DGC without masking": lambda: annealed(DGC(**SPARSE, momentum_masking=False)),
-        "DGC without correction and masking": lambda: annealed(DGC(**SPARSE, momentum_correction=False)),
+        "DGC without correction and masking": lambda: annealed(
+            DGC(**SPARSE, momentum_correction=False)
+        ),
     },
 }
 
@@ -111,7 +149,9 @@ def main() -> None:
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Trains by a recipe, and by what it replaces.")
     parser.add_argument("recipe", choices=list(RECIPES))
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot")
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot"
+    )
     parser.add_argument("--seeds", type=int, default=5)
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
@@ -119,7 +159,10 @@ def read_options() -> argparse.Namespace:
 
 
 def train(variant: Variant, samples: Any, test: Any, seed: int) -> Run:
-    hidden = [keras.layers.Dense(128, "relu", kernel_initializer=variant.initializer) for _ in range(variant.hidden)]
+    hidden = [
+        keras.layers.Dense(128, "relu", kernel_initializer=variant.initializer)
+        for _ in range(variant.hidden)
+    ]
     model = keras.Sequential([keras.Input((784,)), *hidden, keras.layers.Dense(10, "softmax")])
     model.compile(variant.optimizer, "sparse_categorical_crossentropy", metrics=["accuracy"])
     data: dict[str, Any] = {"x": samples[0], "y": samples[1], "batch_size": variant.batch}
@@ -128,7 +171,11 @@ def train(variant: Variant, samples: Any, test: Any, seed: int) -> Run:
         data = {"x": variant.batched(shuffled, variant.batch).prefetch(2), "shuffle": False}
     fit = {"epochs": EPOCHS, "verbose": 0, "validation_data": test, "validation_batch_size": 1000}
     history = model.fit(**data, **fit, callbacks=variant.callbacks).history
-    return Run(history["loss"], 100 * np.array(history["val_accuracy"]), int(model.optimizer.iterations.numpy()))
+    return Run(
+        history["loss"],
+        100 * np.array(history["val_accuracy"]),
+        int(model.optimizer.iterations.numpy()),
+    )
 
 
 def report(found: dict[str, list[Run]], options: argparse.Namespace) -> None:
@@ -139,9 +186,15 @@ def report(found: dict[str, list[Run]], options: argparse.Namespace) -> None:
     base = np.mean([run.accuracies[-1] for run in first])
     for name, runs in found.items():
         accuracies, updates = np.array([run.accuracies for run in runs]), runs[0].updates
-        cells = [f"{each.mean():6.2f} % +- {each.std():.2f}" for each in (accuracies[:, HALFWAY - 1], accuracies[:, -1])]
+        cells = [
+            f"{each.mean():6.2f} % +- {each.std():.2f}"
+            for each in (accuracies[:, HALFWAY - 1], accuracies[:, -1])
+        ]
         points, part = accuracies[:, -1].mean() - base, updates / first[0].updates
-        print(f"  {name:34} {'   '.join(cells)}   {points:+.2f} points   {updates} updates ({part:.0%})")
+        print(
+            f"  {name:34} {'   '.join(cells)}   {points:+.2f} points   {updates} updates "
+            f"({part:.0%})"
+        )
         left.plot(range(1, EPOCHS + 1), np.median([run.losses for run in runs], 0), label=name)
         right.plot(range(1, EPOCHS + 1), np.median(accuracies, 0), label=name)
     left.set(xlabel="epoch", ylabel="training loss", yscale="log")

@@ -1,11 +1,13 @@
-"""The accuracy cost of synchronizing less often: several sync policies, two models, the same batches.
+"""The accuracy cost of synchronizing less often: several sync policies, two models, the same
+batches.
 
     tfdist run -np 4 python examples/sync_family.py             five seeds: about 40 minutes on two cores
     tfdist run -np 4 python examples/sync_family.py --seeds 1
 
-One model classifies 4,000 MNIST images. The other one predicts what follows ten letters of Python's own documentation: a vowel, a
-consonant, a space or something else. Each policy gets the same batches. Prints mean and spread of the test accuracy, and
-the difference to synchronous training. Writes sync_family.png.
+One model classifies 4,000 MNIST images. The other one predicts what follows ten letters of Python's
+own documentation: a vowel, a consonant, a space or something else. Each policy gets the same
+batches. Prints mean and spread of the test accuracy, and the difference to synchronous training.
+Writes sync_family.png.
 """
 
 import argparse
@@ -59,21 +61,34 @@ def compare(variants: dict[str, dict[str, Any]], name: str) -> None:
                 with strategy.scope():
                     model = build(keras)
                     rate = keras.optimizers.schedules.CosineDecay(first_rate, steps)
-                    model.compile(keras.optimizers.SGD(rate, momentum=0.9), "sparse_categorical_crossentropy", metrics=["accuracy"])
+                    model.compile(
+                        keras.optimizers.SGD(rate, momentum=0.9),
+                        "sparse_categorical_crossentropy",
+                        metrics=["accuracy"],
+                    )
                 model.fit(*train, batch_size=BATCH, epochs=epochs, verbose=0)
                 accuracy = 100 * model.evaluate(*test, batch_size=1000, verbose=0)[1]
                 found.setdefault((task, variant), []).append(accuracy)
             if strategy.is_chief:
-                print(f"{task:7} {variant:30} {[round(value, 2) for value in found[task, variant]]}", flush=True)
+                print(
+                    f"{task:7} {variant:30} {[round(value, 2) for value in found[task, variant]]}",
+                    flush=True,
+                )
     if strategy.is_chief:
         report(found, list(variants), options, name)
 
 
 def read_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compares settings of the strategy by what they cost in accuracy.")
-    parser.add_argument("--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot")
+    parser = argparse.ArgumentParser(
+        description="Compares settings of the strategy by what they cost in accuracy."
+    )
+    parser.add_argument(
+        "--out", type=pathlib.Path, default=pathlib.Path("results"), help="folder for the plot"
+    )
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--tasks", nargs="+", choices=["images", "text"], default=["images", "text"])
+    parser.add_argument(
+        "--tasks", nargs="+", choices=["images", "text"], default=["images", "text"]
+    )
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
     return options
@@ -81,7 +96,11 @@ def read_options() -> argparse.Namespace:
 
 def digits_model(keras):
     return keras.Sequential(
-        [keras.Input((784,)), keras.layers.Dense(128, activation="relu"), keras.layers.Dense(10, activation="softmax")]
+        [
+            keras.Input((784,)),
+            keras.layers.Dense(128, activation="relu"),
+            keras.layers.Dense(10, activation="softmax"),
+        ]
     )
 
 
@@ -103,23 +122,38 @@ def load_text() -> tuple[tuple[np.ndarray, np.ndarray], tuple[np.ndarray, np.nda
 
     text = "\n".join(topics[name] for name in sorted(topics)).encode("ascii", "replace")
     letters = np.frombuffer(text, np.uint8)
-    kinds = np.array([next((kind for kind, those in enumerate(KINDS) if chr(c).lower() in those), len(KINDS)) for c in range(128)])
+    kinds = np.array(
+        [
+            next((kind for kind, those in enumerate(KINDS) if chr(c).lower() in those), len(KINDS))
+            for c in range(128)
+        ]
+    )
     offsets = np.random.default_rng(0).choice(len(letters) - LETTERS, 24_000, replace=False)
     windows = letters[offsets[:, None] + np.arange(LETTERS + 1)].astype("int32")
     x, y = windows[:, :-1], kinds[windows[:, -1]]
     return (x[:16_000], y[:16_000]), (x[16_000:], y[16_000:])
 
 
-def report(found: dict[tuple[str, str], list[float]], variants: list[str], options: argparse.Namespace, name: str) -> None:
+def report(
+    found: dict[tuple[str, str], list[float]],
+    variants: list[str],
+    options: argparse.Namespace,
+    name: str,
+) -> None:
     figure = Figure(figsize=(10, 3.5), layout="constrained")
     panels = figure.subplots(1, len(options.tasks), sharey=True, squeeze=False)
     for task, panel in zip(options.tasks, panels[0], strict=True):
         base = statistics.mean(found[task, variants[0]])
         print(f"{task}: test accuracy over {options.seeds} seeds")
         for position, variant in enumerate(variants):
-            mean, spread = statistics.mean(found[task, variant]), statistics.pstdev(found[task, variant])
+            mean, spread = (
+                statistics.mean(found[task, variant]),
+                statistics.pstdev(found[task, variant]),
+            )
             print(f"  {variant:30} {mean:6.2f} % +- {spread:.2f}   {mean - base:+.2f} points")
-            panel.errorbar([mean - base], [position], xerr=[spread], marker="o", capsize=3, color="C0")
+            panel.errorbar(
+                [mean - base], [position], xerr=[spread], marker="o", capsize=3, color="C0"
+            )
         panel.axvline(-0.3, color="black", linestyle="--")
         panel.set(xlabel=f"points of test accuracy against {variants[0]}", title=task)
         panel.set_yticks(range(len(variants)), variants)

@@ -1,9 +1,11 @@
-"""Warnings are errors, in every test and on every rank, but for the same few; references are shared by all processes of a run.
+"""Warnings are errors, in every test and on every rank, but for the same few; references are shared
+by all processes of a run.
 
-Five marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one stack only; "quick" for one
-test of several ranks of each family, which `make test-quick` runs beside the pure ones; "oldest" for one test of each feature,
-which is worth running on the oldest versions allowed; "every_stack" for what `.ci/run` runs there and on Keras 2; and "rest" for
-what `.ci/run` leaves out.
+Five marks are set here: "pure" for tests that touch neither TensorFlow nor Keras, which run on one
+stack only; "quick" for one test of several ranks of each family, which `make test-quick` runs
+beside the pure ones; "oldest" for one test of each feature, which is worth running on the oldest
+versions allowed; "every_stack" for what `.ci/run` runs there and on Keras 2; and "rest" for what
+`.ci/run` leaves out.
 """
 
 import os
@@ -118,7 +120,14 @@ NEWEST_STACK = (
     "strategy/test_tensorflow_cluster.py::test_a_job_survives_a_pause_and_obeys_sigterm",
 )
 # And there, the tests of these that start no ranks.
-IN_ONE_PROCESS = ("compat/test_interface.py", "compression/", "data/", "optimizers/", "state/", "test_docs.py")
+IN_ONE_PROCESS = (
+    "compat/test_interface.py",
+    "compression/",
+    "data/",
+    "optimizers/",
+    "state/",
+    "test_docs.py",
+)
 SLOW = ("test_docs.py::test_block_runs",)
 ON_GPUS = (
     "gpu/test_emulator.py::test_operations_match_the_cpu",
@@ -130,7 +139,10 @@ ON_GPUS = (
     "gpu/test_features.py::test_equals_its_cpu_reference[shard_weights-tensorflow-2x1-graph]",
     "gpu/test_placement.py::test_code_outside_of_replicas_runs_on_the_gpu_of_its_rank",
 )
-ON_KERAS_HUB = ("hub/test_keras_hub.py::test_causal_lm[plain]", "hub/test_keras_hub.py::test_classifier[shard_weights]")
+ON_KERAS_HUB = (
+    "hub/test_keras_hub.py::test_causal_lm[plain]",
+    "hub/test_keras_hub.py::test_classifier[shard_weights]",
+)
 
 
 def is_in_ci(item):
@@ -138,7 +150,11 @@ def is_in_ci(item):
     name = item.nodeid.removeprefix("tests/")
     if name.startswith(PURE + QUICK + OLDEST + EVERY_STACK + NEWEST_STACK + ON_GPUS + ON_KERAS_HUB):
         return True
-    return name.startswith(IN_ONE_PROCESS) and not name.startswith(SLOW) and "layout" not in item.fixturenames
+    return (
+        name.startswith(IN_ONE_PROCESS)
+        and not name.startswith(SLOW)
+        and "layout" not in item.fixturenames
+    )
 
 
 def pytest_collection_modifyitems(items):
@@ -146,7 +162,12 @@ def pytest_collection_modifyitems(items):
         if not is_in_ci(item):
             item.add_marker("rest")
         place = item.nodeid.removeprefix("tests/")
-        for name, places in (("pure", PURE), ("quick", QUICK), ("oldest", OLDEST), ("every_stack", EVERY_STACK)):
+        for name, places in (
+            ("pure", PURE),
+            ("quick", QUICK),
+            ("oldest", OLDEST),
+            ("every_stack", EVERY_STACK),
+        ):
             if place.startswith(places):
                 item.add_marker(name)
 
@@ -157,8 +178,12 @@ def pytest_configure(config):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "pure: touches neither TensorFlow nor Keras")
     config.addinivalue_line("markers", "quick: one test of several ranks of each family")
-    config.addinivalue_line("markers", "oldest: one test of each feature, for the oldest versions allowed")
-    config.addinivalue_line("markers", "every_stack: what CI runs on Keras 2 and on the oldest versions")
+    config.addinivalue_line(
+        "markers", "oldest: one test of each feature, for the oldest versions allowed"
+    )
+    config.addinivalue_line(
+        "markers", "every_stack: what CI runs on Keras 2 and on the oldest versions"
+    )
     config.addinivalue_line("markers", "rest: a change need not wait for it")
     config.addinivalue_line("filterwarnings", "error")
     for message, category in ALLOWED_WARNINGS:

@@ -1,11 +1,13 @@
-"""Scripts that are forked from the preloaded process, where a test starts them by a command line of its own.
+"""Scripts that are forked from the preloaded process, where a test starts them by a command line of
+its own.
 
     (tmp_path / "train.py").write_text(forked(SCRIPT))
 
     launcher ── python train.py, a proxy ── the script, forked from the server of preloaded.py
 
-The script gets the proxy's arguments, environment, folder, standard streams and namespaces. The proxy forwards signals, and ends as
-the script does. Not for tests of what happens on import: TensorFlow, Keras and most of tfdist are imported already.
+The script gets the proxy's arguments, environment, folder, standard streams and namespaces. The
+proxy forwards signals, and ends as the script does. Not for tests of what happens on import:
+TensorFlow, Keras and most of tfdist are imported already.
 """
 
 import contextlib
@@ -22,7 +24,10 @@ _NAMESPACES = ("net", "uts", "mnt")  # those of a test host of netlab.py
 
 def forked(source: str) -> str:
     """The source of a proxy for a script."""
-    return f"import sys; sys.path.insert(0, {str(ROOT)!r}); from tests.forked import proxy; proxy({preloaded()!r}, {source!r})"
+    return (
+        f"import sys; sys.path.insert(0, {str(ROOT)!r}); from tests.forked import proxy; "
+        f"proxy({preloaded()!r}, {source!r})"
+    )
 
 
 def proxy(server: str, source: str) -> None:

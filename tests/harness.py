@@ -1,4 +1,5 @@
-"""Runs a test function on several ranks, and fails if any of them asserts, hangs, is killed or exits with an error.
+"""Runs a test function on several ranks, and fails if any of them asserts, hangs, is killed or
+exits with an error.
 
     @on_ranks(Layout(2, devices=2, launcher="mpi"))
     def test_something():
@@ -8,8 +9,9 @@
     pytest ── launcher (mpirun, horovodrun, ours, or none) ── supervisor of rank r ── the function
                                                          writes how it ended     writes its result
 
-The supervisor outlives a function that is killed, so that the report names the rank and the signal. The function's process and
-horovodrun are forked from one that has imported TensorFlow (preloaded.py), else most of the time of the tests would be imports.
+The supervisor outlives a function that is killed, so that the report names the rank and the signal.
+The function's process and horovodrun are forked from one that has imported TensorFlow
+(preloaded.py), else most of the time of the tests would be imports.
 """
 
 import functools
@@ -29,7 +31,8 @@ from tests import rank as rank_program
 from tests.preloaded import LEGACY_KERAS, preloaded, Process, PYTHONPATH
 
 ROOT = pathlib.Path(__file__).parent.parent
-RANK_PROGRAM = [sys.executable, "-S", rank_program.__file__]  # it needs no packages, and starts sooner without a look at them
+# It needs no packages, and starts sooner without a look at them.
+RANK_PROGRAM = [sys.executable, "-S", rank_program.__file__]
 _LOG_TAIL = 60
 _LAUNCHERS_OWN = ("OMPI_", "PMIX_", "HOROVOD_", "TF_CONFIG")
 
@@ -37,7 +40,8 @@ _LAUNCHERS_OWN = ("OMPI_", "PMIX_", "HOROVOD_", "TF_CONFIG")
 class Layout(NamedTuple):
     """How many processes and devices, and what starts them.
 
-    Some ranks may be killed on purpose, `lost`, while the others go on, and more may join, up to `most`.
+    Some ranks may be killed on purpose, `lost`, while the others go on, and more may join, up to
+    `most`.
     """
 
     processes: int = 1
@@ -54,7 +58,9 @@ class RanksFailed(AssertionError):
     """Some rank did not pass; the message says which, and how."""
 
 
-def on_ranks(*layouts: Layout, timeout_s: float = 240.0) -> Callable[[Callable[[], None]], Callable[[Layout], None]]:
+def on_ranks(
+    *layouts: Layout, timeout_s: float = 240.0
+) -> Callable[[Callable[[], None]], Callable[[Layout], None]]:
     """Makes a test of a function, once for each layout; the function runs on every rank."""
 
     def decorate(function: Callable[[], None]) -> Callable[[Layout], None]:
@@ -63,7 +69,9 @@ def on_ranks(*layouts: Layout, timeout_s: float = 240.0) -> Callable[[Callable[[
         def test(layout: Layout) -> None:
             run_on_ranks(function, layout, timeout_s)
 
-        functools.update_wrapper(test, function, assigned=("__name__", "__doc__", "__module__"), updated=())
+        functools.update_wrapper(
+            test, function, assigned=("__name__", "__doc__", "__module__"), updated=()
+        )
         del test.__wrapped__
         test.on_rank = function
         return test
@@ -71,7 +79,12 @@ def on_ranks(*layouts: Layout, timeout_s: float = 240.0) -> Callable[[Callable[[
     return decorate
 
 
-def run_on_ranks(function: Callable[[], None], layout: Layout, timeout_s: float, environ: dict[str, str] | None = None) -> str:
+def run_on_ranks(
+    function: Callable[[], None],
+    layout: Layout,
+    timeout_s: float,
+    environ: dict[str, str] | None = None,
+) -> str:
     """Runs a function of a test module on all ranks of a layout.
 
     Returns:
@@ -83,9 +96,15 @@ def run_on_ranks(function: Callable[[], None], layout: Layout, timeout_s: float,
     skip_unless_installed(layout.launcher)
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-ranks-"))
     try:
-        server = preloaded(legacy_keras=True) if LEGACY_KERAS.items() <= (environ or {}).items() else preloaded()
+        server = (
+            preloaded(legacy_keras=True)
+            if LEGACY_KERAS.items() <= (environ or {}).items()
+            else preloaded()
+        )
         rank = [*RANK_PROGRAM, server, str(folder), function.__module__, function.__name__]
-        environ = launch_environ(folder) | {"TFDIST_TEST_DEVICES": str(layout.devices)} | (environ or {})
+        environ = (
+            launch_environ(folder) | {"TFDIST_TEST_DEVICES": str(layout.devices)} | (environ or {})
+        )
         in_time = _launch([*launch_command(layout), *rank], folder, timeout_s, environ)
         failures = _failures(folder, layout, in_time, timeout_s)
         output = _output(folder)
@@ -119,17 +138,22 @@ def _elastic(layout: Layout) -> list[str]:
 
 
 def launch_environ(folder: str | os.PathLike[str]) -> dict[str, str]:
-    """The environment of a launcher: this Python's programs first, no launcher around it, temporary files in the folder.
+    """The environment of a launcher: this Python's programs first, no launcher around it, temporary
+    files in the folder.
 
-    Open MPI names its session by the process id, and fails where a killed one of the same id has left its files.
+    Open MPI names its session by the process id, and fails where a killed one of the same id has
+    left its files.
     """
-    environ = {name: value for name, value in os.environ.items() if not name.startswith(_LAUNCHERS_OWN)}
+    environ = {
+        name: value for name, value in os.environ.items() if not name.startswith(_LAUNCHERS_OWN)
+    }
     return environ | {
         "PATH": _path(),
         "PYTHONPATH": os.pathsep.join([PYTHONPATH, os.environ.get("PYTHONPATH", "")]),
         "TF_CPP_MIN_LOG_LEVEL": "2",
         "TMPDIR": str(folder),
-        "TFDIST_START_TIMEOUT_S": "120",  # where seven ranks start on two cores, beside another test
+        # Where seven ranks start on two cores, beside another test.
+        "TFDIST_START_TIMEOUT_S": "120",
         "HOROVOD_CYCLE_TIME": "3",  # ms; its loop takes time from other ranks, and other tests
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -144,11 +168,17 @@ def _path() -> str:
     return os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")])
 
 
-def _launch(command: list[str], folder: pathlib.Path, timeout_s: float, environ: dict[str, str]) -> set[int]:
-    """Runs the launcher, ends what is left after the time limit, and returns the ranks that had ended by then."""
+def _launch(
+    command: list[str], folder: pathlib.Path, timeout_s: float, environ: dict[str, str]
+) -> set[int]:
+    """Runs the launcher, ends what is left after the time limit, and returns the ranks that had
+    ended by then.
+    """
     log = folder / "launcher.log"
     if command[0] == "horovodrun":
-        launcher = Process(preloaded(), "horovod.runner.launch:run_commandline", command[1:], log, environ)
+        launcher = Process(
+            preloaded(), "horovod.runner.launch:run_commandline", command[1:], log, environ
+        )
     elif command[:3] == _WORKERS:
         launcher = Process(preloaded(), "tfdist.cli.workers:main", command[3:], log, environ)
     else:
@@ -177,9 +207,14 @@ def _kill(pid: int) -> None:
         pass
 
 
-def _failures(folder: pathlib.Path, layout: Layout, in_time: set[int], timeout_s: float) -> list[str]:
+def _failures(
+    folder: pathlib.Path, layout: Layout, in_time: set[int], timeout_s: float
+) -> list[str]:
     """One line for each rank that did not pass, the first to fail first."""
-    ended = {rank: _read_exit(folder / f"{rank}.exit") for rank in range(max(layout.processes, layout.most))}
+    ended = {
+        rank: _read_exit(folder / f"{rank}.exit")
+        for rank in range(max(layout.processes, layout.most))
+    }
     lines = []
     for rank, (_, code) in sorted(ended.items(), key=lambda item: item[1][0]):
         result = folder / f"{rank}.result"
@@ -188,9 +223,15 @@ def _failures(folder: pathlib.Path, layout: Layout, in_time: set[int], timeout_s
         elif rank not in in_time:
             lines.append(f"Rank {rank} hung: it did not end within {timeout_s:g} s.")
         elif rank in layout.lost:
-            lines += [] if code == -signal.SIGKILL else [f"Rank {rank} should have been killed; it exited with code {code}."]
+            lines += (
+                []
+                if code == -signal.SIGKILL
+                else [f"Rank {rank} should have been killed; it exited with code {code}."]
+            )
         elif code < 0:
-            lines.append(f"Rank {rank} was killed by signal {-code} ({signal.Signals(-code).name}).")
+            lines.append(
+                f"Rank {rank} was killed by signal {-code} ({signal.Signals(-code).name})."
+            )
         elif result.exists() and json.loads(result.read_text()):
             lines.append(f"Rank {rank} failed:\n{json.loads(result.read_text())}")
         elif code:
@@ -211,7 +252,10 @@ def _tails(folder: pathlib.Path) -> list[str]:
     """The end of each log, but of those ranks whose traceback is in the report already."""
     told = {file.stem for file in folder.glob("*.result") if json.loads(file.read_text())}
     logs = [log for log in sorted(folder.glob("*.log")) if log.stem not in told]
-    return [f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-_LOG_TAIL:]) for log in logs]
+    return [
+        f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-_LOG_TAIL:])
+        for log in logs
+    ]
 
 
 def _output(folder: pathlib.Path) -> str:

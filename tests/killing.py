@@ -1,4 +1,6 @@
-"""Starts of a training script that are killed, and one that is not: `make soak` does so at many moments, on several layouts."""
+"""Starts of a training script that are killed, and one that is not: `make soak` does so at many
+moments, on several layouts.
+"""
 
 import argparse
 import contextlib
@@ -38,12 +40,22 @@ def train() -> None:
 
     checkpoints, weights = os.environ[_FILES].split(os.pathsep)
     strategy, settings = HierarchicalStrategy(), {"every_steps": 3}
-    model, _ = run(checkpoints, EPOCHS, Noise(), Tell(), data=lambda: shuffled(6), strategy=strategy, settings=settings)
+    model, _ = run(
+        checkpoints,
+        EPOCHS,
+        Noise(),
+        Tell(),
+        data=lambda: shuffled(6),
+        strategy=strategy,
+        settings=settings,
+    )
     if strategy.is_chief:
         np.savez(weights, *model.get_weights())
 
 
-def start(layout: Layout, folder: pathlib.Path, name: str, after_steps: int | None, then_s: float = 0.0) -> bool:
+def start(
+    layout: Layout, folder: pathlib.Path, name: str, after_steps: int | None, then_s: float = 0.0
+) -> bool:
     """Trains once; all processes are killed at a moment, unless that is None.
 
     Args:
@@ -62,7 +74,9 @@ def start(layout: Layout, folder: pathlib.Path, name: str, after_steps: int | No
     environ = launch_environ(here) | {"TFDIST_TEST_DEVICES": "1", _FILES: files}
     with (
         open(folder / "errors.log", "ab") as errors,
-        subprocess.Popen([*launch_command(layout), *rank], env=environ, cwd=here, stdout=errors, stderr=errors) as process,
+        subprocess.Popen(
+            [*launch_command(layout), *rank], env=environ, cwd=here, stdout=errors, stderr=errors
+        ) as process,
     ):
         while process.poll() is None and (after_steps is None or _steps(here) < after_steps):
             time.sleep(0.002)
@@ -85,7 +99,11 @@ def weights_differ(folder: pathlib.Path, one: str, other: str) -> list[str]:
 def _kill_all(here: pathlib.Path, launcher: int) -> None:
     """Kills the ranks, and then their launcher, before any of them can tell another."""
     launched = psutil.Process(launcher).children(recursive=True)
-    for pid in [*(int(file.read_text()) for file in here.glob("*.pid")), launcher, *(each.pid for each in launched)]:
+    for pid in [
+        *(int(file.read_text()) for file in here.glob("*.pid")),
+        launcher,
+        *(each.pid for each in launched),
+    ]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     psutil.wait_procs(launched, timeout=20)
@@ -93,7 +111,9 @@ def _kill_all(here: pathlib.Path, launcher: int) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        description="Kills training at many moments, and compares its end with that of an undisturbed run."
+        description=(
+            "Kills training at many moments, and compares its end with that of an undisturbed run."
+        )
     )
     parser.add_argument("--moments", type=int, default=8, help="for each layout")
     parser.add_argument("--seed", type=int, default=0)
@@ -104,11 +124,17 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as name:
             folder = pathlib.Path(name)
             if not start(layout, folder, "whole", None):
-                raise RuntimeError(f"{layout}: the undisturbed run failed:\n{(folder / 'errors.log').read_text()[-2000:]}")
+                raise RuntimeError(
+                    f"{layout}: the undisturbed run failed:\n"
+                    f"{(folder / 'errors.log').read_text()[-2000:]}"
+                )
             for moment in range(options.moments):
                 # Each run is killed up to three times, in steps and while files are written.
                 kills = [
-                    (int(rng.integers(1, EPOCHS * STEPS * layout.processes // 2)), rng.uniform(0, 0.06))
+                    (
+                        int(rng.integers(1, EPOCHS * STEPS * layout.processes // 2)),
+                        rng.uniform(0, 0.06),
+                    )
                     for _ in range(moment % 3 + 1)
                 ]
                 ended = [start(layout, folder, f"run{moment}", *kill) for kill in kills]
@@ -116,7 +142,11 @@ def main() -> int:
                     start(layout, folder, f"run{moment}", None)
                 wrong = weights_differ(folder, "whole", f"run{moment}")
                 failed += bool(wrong)
-                print(f"{layout}  killed at {[steps for steps, _ in kills]} steps: {wrong or 'the same weights'}", flush=True)
+                print(
+                    f"{layout}  killed at {[steps for steps, _ in kills]} steps: "
+                    f"{wrong or 'the same weights'}",
+                    flush=True,
+                )
     return failed
 
 

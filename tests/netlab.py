@@ -7,7 +7,8 @@
                      ├── bridge (a namespace)   its own; both ends of each link pass at most `rate_mbit` megabits a second
     host 1 ── eth0 ──┘
 
-Needs root and iproute2. Nothing of it is seen outside: the bridge and all addresses live in namespaces of this process's name.
+Needs root and iproute2. Nothing of it is seen outside: the bridge and all addresses live in
+namespaces of this process's name.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from types import TracebackType
 from typing import Any
 
 _NETNS = pathlib.Path("/etc/netns")
-# A token bucket passes this much at once. It must hold the largest packet that the kernel hands over whole, 64 KiB.
+# A token bucket passes this much at once. It must hold the largest packet that the kernel hands
+# over whole, 64 KiB.
 _BURST_BYTES = 128 * 1024
 _QUEUE_MS = 50
 
@@ -51,9 +53,15 @@ def why_not() -> str | None:
     if missing:
         return f"test hosts need iproute2 and util-linux: {', '.join(missing)} not found"
     probe = f"tfdist-probe-{os.getpid()}"
-    made = subprocess.run(["ip", "netns", "add", probe], capture_output=True, text=True, check=False)
+    made = subprocess.run(
+        ["ip", "netns", "add", probe], capture_output=True, text=True, check=False
+    )
     subprocess.run(["ip", "netns", "del", probe], capture_output=True, check=False)
-    return None if made.returncode == 0 else f"no network namespace can be made here: {made.stderr.strip()}"
+    return (
+        None
+        if made.returncode == 0
+        else f"no network namespace can be made here: {made.stderr.strip()}"
+    )
 
 
 class Lab:
@@ -61,7 +69,8 @@ class Lab:
 
     Args:
         hosts: How many.
-        rate_mbit: The rate of each host's link in each direction, in 10^6 bits a second; None for as fast as the machine is.
+        rate_mbit: The rate of each host's link in each direction, in 10^6 bits a second; None for
+            as fast as the machine is.
 
     Attributes:
         hosts: Their names.
@@ -76,7 +85,9 @@ class Lab:
     def __enter__(self) -> Lab:
         if threading.current_thread() is threading.main_thread():
             # What ends this program politely must not leave the hosts behind.
-            self._before = signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+            self._before = signal.signal(
+                signal.SIGTERM, lambda number, frame: sys.exit(128 + number)
+            )
         self._folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-lab-"))
         ssh = self._folder / "ssh"
         ssh.write_text(_SSH)
@@ -88,7 +99,12 @@ class Lab:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._remove()
         if self._before is not None:
             signal.signal(signal.SIGTERM, self._before)
@@ -116,32 +132,63 @@ class Lab:
         """What Open MPI must be told to start on all hosts."""
         options = ["--host", ",".join(f"{host}:{processes_per_host}" for host in self.hosts)]
         options += ["--map-by", f"ppr:{processes_per_host}:node", "--bind-to", "none"]
-        return [*options, "--prtemca", "plm_ssh_agent", str(self._folder / "ssh"), "--mca", "btl_tcp_if_include", "eth0"]
+        return [
+            *options,
+            "--prtemca",
+            "plm_ssh_agent",
+            str(self._folder / "ssh"),
+            "--mca",
+            "btl_tcp_if_include",
+            "eth0",
+        ]
 
     def horovodrun_options(self, processes_per_host: int) -> list[str]:
         """What horovodrun must be told to start on all hosts."""
         count = processes_per_host * len(self.hosts)
         hosts = ",".join(f"{host}:{processes_per_host}" for host in self.hosts)
-        interface = ["--network-interfaces", "eth0"] if len(self.hosts) > 1 else []  # one host goes by its loopback
+        # One host goes by its loopback.
+        interface = ["--network-interfaces", "eth0"] if len(self.hosts) > 1 else []
         return ["--disable-cache", "-np", str(count), "-H", hosts, *interface]
 
     def command(self, words: Sequence[str], host: int = 0) -> list[str]:
         """A command as it must be started to run on one host."""
         inside = 'hostname "$0"; exec "$@"'
-        return ["ip", "netns", "exec", self.hosts[host], "unshare", "--uts", "sh", "-c", inside, self.hosts[host], *words]
+        return [
+            "ip",
+            "netns",
+            "exec",
+            self.hosts[host],
+            "unshare",
+            "--uts",
+            "sh",
+            "-c",
+            inside,
+            self.hosts[host],
+            *words,
+        ]
 
     def environ(self) -> dict[str, str]:
-        """The environment of a launcher: the stand-in for ssh comes first, temporary files go with the hosts."""
-        return {**os.environ, "PATH": f"{self._folder}{os.pathsep}{os.environ['PATH']}", "TMPDIR": str(self._folder)}
+        """The environment of a launcher: the stand-in for ssh comes first, temporary files go with
+        the hosts.
+        """
+        return {
+            **os.environ,
+            "PATH": f"{self._folder}{os.pathsep}{os.environ['PATH']}",
+            "TMPDIR": str(self._folder),
+        }
 
-    def run(self, words: Sequence[str], timeout_s: float, environ: dict[str, str] | None = None) -> str:
-        """Runs a command on the first host; what it started is ended when it ends, or after the time limit.
+    def run(
+        self, words: Sequence[str], timeout_s: float, environ: dict[str, str] | None = None
+    ) -> str:
+        """Runs a command on the first host; what it started is ended when it ends, or after the
+        time limit.
 
         Returns:
             Its output.
 
         Raises:
-            RuntimeError: If it fails or does not end in time; the message has the end of its output.
+            RuntimeError: If it fails or does not end in time; the message has the end of its
+                output.
         """
         process = subprocess.Popen(
             self.command(words),
@@ -167,7 +214,9 @@ class Lab:
     def end_processes(self) -> None:
         """Ends whatever still runs on a host."""
         for host in self.hosts:
-            listed = subprocess.run(["ip", "netns", "pids", host], capture_output=True, text=True, check=False).stdout
+            listed = subprocess.run(
+                ["ip", "netns", "pids", host], capture_output=True, text=True, check=False
+            ).stdout
             for process in listed.split():
                 try:
                     os.kill(int(process), signal.SIGKILL)
@@ -179,24 +228,52 @@ class Lab:
             _ip("netns", "add", name)
         _ip("-n", self._bridge, "link", "add", "bridge", "type", "bridge")
         _ip("-n", self._bridge, "link", "set", "bridge", "up")
-        names = "127.0.0.1 localhost\n" + "".join(f"{_address(i)} {host}\n" for i, host in enumerate(self.hosts))
+        names = "127.0.0.1 localhost\n" + "".join(
+            f"{_address(i)} {host}\n" for i, host in enumerate(self.hosts)
+        )
         for index, host in enumerate(self.hosts):
             port = f"port{index}"
-            _ip("-n", self._bridge, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
+            _ip(
+                "-n",
+                self._bridge,
+                "link",
+                "add",
+                port,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                host,
+            )
             _ip("-n", self._bridge, "link", "set", port, "master", "bridge", "up")
             _ip("-n", host, "address", "add", f"{_address(index)}/24", "dev", "eth0")
             for device in ("lo", "eth0"):
                 _ip("-n", host, "link", "set", device, "up")
-            # Linux's default, since a machine may be set to another one, and how fast a link is filled depends on it.
+            # Linux's default, since a machine may be set to another one, and how fast a link is
+            # filled depends on it.
             _ip("-n", host, "route", "change", "10.231.0.0/24", "dev", "eth0", "congctl", "cubic")
             (_NETNS / host).mkdir(parents=True)
             (_NETNS / host / "hosts").write_text(names)
         self.set_rate(self._rate_mbit)
 
     def _shape(self, namespace: str, device: str) -> None:
-        subprocess.run(["tc", "-n", namespace, "qdisc", "del", "dev", device, "root"], capture_output=True, check=False)
+        subprocess.run(
+            ["tc", "-n", namespace, "qdisc", "del", "dev", device, "root"],
+            capture_output=True,
+            check=False,
+        )
         if self._rate_mbit is not None:
-            bucket = ["tbf", "rate", f"{self._rate_mbit}mbit", "burst", str(_BURST_BYTES), "latency", f"{_QUEUE_MS}ms"]
+            bucket = [
+                "tbf",
+                "rate",
+                f"{self._rate_mbit}mbit",
+                "burst",
+                str(_BURST_BYTES),
+                "latency",
+                f"{_QUEUE_MS}ms",
+            ]
             _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", *bucket)
 
     def _remove(self) -> None:

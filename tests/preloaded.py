@@ -1,10 +1,11 @@
-"""A process that has imported TensorFlow, and forks others from it: they start at once instead of in three seconds.
+"""A process that has imported TensorFlow, and forks others from it: they start at once instead of
+in three seconds.
 
     server ── one keeper a request ── the process asked for
                 notes how it ends       with the environment, folder, CPUs and log that were asked for
 
-`preloaded()` is the server of this test run, which ends with it. Of a process that was asked for, closing the connection is the
-end: whoever asked may be killed and leaves nothing behind.
+`preloaded()` is the server of this test run, which ends with it. Of a process that was asked for,
+closing the connection is the end: whoever asked may be killed and leaves nothing behind.
 """
 
 import atexit
@@ -45,12 +46,17 @@ _MODULES = (
 def preloaded(legacy_keras: bool = False, without_tfdist: bool = False) -> str:
     """The socket of this process's server, which is started at the first call.
 
-    With `legacy_keras` it is a second server, which has imported only TensorFlow, under TF_USE_LEGACY_KERAS=1. So is the
-    one `without_tfdist`, for references that no patch can have changed.
+    With `legacy_keras` it is a second server, which has imported only TensorFlow, under
+    TF_USE_LEGACY_KERAS=1. So is the one `without_tfdist`, for references that no patch can have
+    changed.
     """
     folder = tempfile.mkdtemp(prefix="tfdist-preloaded-")
     path = os.path.join(folder, "socket")
-    environ = os.environ | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH} | (LEGACY_KERAS if legacy_keras else {})
+    environ = (
+        os.environ
+        | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH}
+        | (LEGACY_KERAS if legacy_keras else {})
+    )
     modules = ("tensorflow", "pytest") if legacy_keras or without_tfdist else _MODULES
     server = subprocess.Popen(
         [sys.executable, "-W", "ignore", __file__, path, *modules],
@@ -60,7 +66,9 @@ def preloaded(legacy_keras: bool = False, without_tfdist: bool = False) -> str:
         preexec_fn=die_with_parent,
     )
     if not server.stdout.readline():
-        raise RuntimeError("The server of preloaded processes did not start: run it by hand to see why.")
+        raise RuntimeError(
+            "The server of preloaded processes did not start: run it by hand to see why."
+        )
     atexit.register(_end, server, folder)
     return path
 
@@ -73,16 +81,25 @@ def _end(server: subprocess.Popen[bytes], folder: str) -> None:
 
 
 class Process:
-    """A process forked from the server, in which `module:function` runs with the words of `sys.argv[1:]`.
+    """A process forked from the server, in which `module:function` runs with the words of
+    `sys.argv[1:]`.
 
     Its folder is that of its log, into which its standard output and errors go.
     """
 
-    def __init__(self, path: str, function: str, argv: list[str], log: pathlib.Path, environ: dict[str, str]) -> None:
+    def __init__(
+        self, path: str, function: str, argv: list[str], log: pathlib.Path, environ: dict[str, str]
+    ) -> None:
         self._connection = socket.socket(socket.AF_UNIX)
         self._connection.connect(path)
         cpus = sorted(os.sched_getaffinity(0))
-        request = {"function": function, "argv": argv, "log": str(log), "environ": environ, "cpus": cpus}
+        request = {
+            "function": function,
+            "argv": argv,
+            "log": str(log),
+            "environ": environ,
+            "cpus": cpus,
+        }
         self._connection.sendall(json.dumps(request).encode() + b"\n")
         self._answers = self._connection.makefile()
         self.pid = int(self._answers.readline())
@@ -119,7 +136,7 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
-# In the server -------------------------------------------------------------------------------------------------------------
+# In the server ------------------------------------------------------------------------------------
 
 
 def _serve(path: str, *modules: str) -> None:
@@ -143,15 +160,22 @@ def _serve(path: str, *modules: str) -> None:
 
 
 def _trace_something() -> None:
-    """Lets Python learn the kinds of tensors once for all forks. A graph alone starts no threads, which a fork would not have."""
+    """Lets Python learn the kinds of tensors once for all forks.
+
+    A graph alone starts no threads, which a fork would not have.
+    """
     tf: Any = importlib.import_module("tensorflow")
     with tf.Graph().as_default():
         weight = tf.ones([2, 2])
-        tf.gradients(tf.reduce_mean(tf.nest.map_structure(tf.matmul, (weight,), (weight,))[0] ** 2), weight)
+        tf.gradients(
+            tf.reduce_mean(tf.nest.map_structure(tf.matmul, (weight,), (weight,))[0] ** 2), weight
+        )
 
 
 def _keep(connection: socket.socket) -> None:
-    """Starts the process, tells its id, and then how it ended; ends it when nobody listens any more."""
+    """Starts the process, tells its id, and then how it ended; ends it when nobody listens any
+    more.
+    """
     die_with_parent()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     request = json.loads(connection.makefile().readline())

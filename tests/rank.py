@@ -1,4 +1,6 @@
-"""What a launcher starts for each rank of a test: a supervisor, and the process in which the test function runs."""
+"""What a launcher starts for each rank of a test: a supervisor, and the process in which the test
+function runs.
+"""
 
 import gc
 import importlib
@@ -17,12 +19,16 @@ ROOT = pathlib.Path(__file__).parent.parent
 # Warnings are errors in tests, but for what libraries do to each other.
 ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
     (r"In the future .np\.object. will be defined", FutureWarning),  # Keras and NumPy
-    (r"__array__ implementation doesn't accept a copy keyword", DeprecationWarning),  # TensorFlow and NumPy 2
+    # TensorFlow and NumPy 2.
+    (r"__array__ implementation doesn't accept a copy keyword", DeprecationWarning),
     (r"\s*TensorFlow Addons .TFA. has ended development", UserWarning),
     (r"non-integer arguments to randrange", DeprecationWarning),  # Keras 2 and Python
 )
-# Keras 3.15 also warns at the regular end of data of unknown length. The supervisor, which sees no packages, finds no Keras.
-if any(found.version.startswith("3.15.") for found in importlib.metadata.distributions(name="keras")):
+# Keras 3.15 also warns at the regular end of data of unknown length. The supervisor, which sees no
+# packages, finds no Keras.
+if any(
+    found.version.startswith("3.15.") for found in importlib.metadata.distributions(name="keras")
+):
     ALLOWED_WARNINGS += ((r"Your input ran out of data", UserWarning),)
 
 
@@ -70,7 +76,9 @@ def work() -> None:
 
 
 def collect_seldom() -> None:
-    """Lets Python look for cycles less often: tracing makes many objects, and the looking took a tenth of the tests' time."""
+    """Lets Python look for cycles less often: tracing makes many objects, and the looking took a
+    tenth of the tests' time.
+    """
     gc.set_threshold(50_000, 20, 100)
 
 
@@ -78,7 +86,9 @@ def set_logical_cpus(count: int) -> None:
     """Makes this process have some logical CPUs; must come before TensorFlow does anything."""
     tf: Any = importlib.import_module("tensorflow")
     configurations = [tf.config.LogicalDeviceConfiguration()] * count
-    tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], configurations)
+    tf.config.set_logical_device_configuration(
+        tf.config.list_physical_devices("CPU")[0], configurations
+    )
 
 
 if __name__ == "__main__":

@@ -24,7 +24,9 @@ def once(key: Any, compute: Callable[[], Any]) -> Any:
         with alone():
             return compute()
     name = hashlib.sha256(repr(key).encode()).hexdigest()[:32]
-    result, claim = (pathlib.Path(os.environ[FOLDER], f"{name}{ending}") for ending in ("", ".claim"))
+    result, claim = (
+        pathlib.Path(os.environ[FOLDER], f"{name}{ending}") for ending in ("", ".claim")
+    )
     while not result.exists():
         if not _claim(claim):
             time.sleep(0.02)
@@ -41,9 +43,13 @@ def once(key: Any, compute: Callable[[], Any]) -> Any:
 
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
-    """Hides that this process is one of several: a rank may train a plain model here, which is refused elsewhere."""
+    """Hides that this process is one of several: a rank may train a plain model here, which is
+    refused elsewhere.
+    """
     launch = {
-        name: os.environ.pop(name) for name in list(os.environ) if name.startswith(("OMPI_COMM_", "HOROVOD_RANK", "TF_CONFIG"))
+        name: os.environ.pop(name)
+        for name in list(os.environ)
+        if name.startswith(("OMPI_COMM_", "HOROVOD_RANK", "TF_CONFIG"))
     }
     try:
         yield
@@ -52,7 +58,10 @@ def alone() -> Iterator[None]:
 
 
 def _claim(claim: pathlib.Path) -> bool:
-    """Whether this process is the one to compute; a claim of a process that is gone is taken away."""
+    """Whether this process is the one to compute.
+
+    A claim of a process that is gone is taken away.
+    """
     try:
         with open(claim, "x") as file:
             file.write(str(os.getpid()))

@@ -11,7 +11,8 @@ from tests.references import once
 from tests.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
-BATCH = 10  # uneven on 3 or 4 replicas; the last batch has 1 sample, which leaves replicas without any
+# Uneven on 3 or 4 replicas; the last batch has 1 sample, which leaves replicas without any.
+BATCH = 10
 _RNG = np.random.default_rng(0)
 X, Y = _RNG.normal(size=(21, 4)).astype("float32"), _RNG.normal(size=(21, 2)).astype("float32")
 
@@ -38,7 +39,9 @@ def count(y):
 
 @tf.function
 def masked_mean(y, p):
-    return tf.math.divide_no_nan(tf.reduce_sum((y - p) ** 2 * mask_of(y)), tf.reduce_sum(mask_of(y)))
+    return tf.math.divide_no_nan(
+        tf.reduce_sum((y - p) ** 2 * mask_of(y)), tf.reduce_sum(mask_of(y))
+    )
 
 
 def keras_mean(y, p):
@@ -46,7 +49,9 @@ def keras_mean(y, p):
 
 
 def dice(y, p):
-    return 1 - 2 * tf.reduce_sum(mask_of(y) * tf.sigmoid(p)) / (tf.reduce_sum(mask_of(y)) + tf.reduce_sum(tf.sigmoid(p)))
+    return 1 - 2 * tf.reduce_sum(mask_of(y) * tf.sigmoid(p)) / (
+        tf.reduce_sum(mask_of(y)) + tf.reduce_sum(tf.sigmoid(p))
+    )
 
 
 def standardized(values):
@@ -60,22 +65,36 @@ LOSSES = {
     "sum": lambda y, p, layer: 0.1 * tf.reduce_sum(errors(y, p)),
     "sum_over_constant": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / BATCH,
     "sum_over_count": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / count(y),
-    "sum_over_size": lambda y, p, layer: tf.reduce_sum((y - p) ** 2 / tf.cast(tf.size(p), tf.float32)),
-    "average_loss": lambda y, p, layer: tf.nn.compute_average_loss(errors(y, p), global_batch_size=BATCH),
+    "sum_over_size": lambda y, p, layer: tf.reduce_sum(
+        (y - p) ** 2 / tf.cast(tf.size(p), tf.float32)
+    ),
+    "average_loss": lambda y, p, layer: tf.nn.compute_average_loss(
+        errors(y, p), global_batch_size=BATCH
+    ),
     "average_loss_by_count": lambda y, p, layer: tf.nn.compute_average_loss(errors(y, p)),
     "mean_over_replicas": lambda y, p, layer: 0.5 * tf.reduce_mean(errors(y, p)) / replicas(),
     "mean_times_inverse": lambda y, p, layer: tf.reduce_mean(errors(y, p)) * (1 / replicas()),
-    "sum_over_global_count": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / tf.cast(tf.shape(y)[0] * replicas(), tf.float32),
+    "sum_over_global_count": lambda y, p, layer: (
+        tf.reduce_sum(errors(y, p)) / tf.cast(tf.shape(y)[0] * replicas(), tf.float32)
+    ),
     "mean_and_penalty": lambda y, p, layer: tf.reduce_mean(errors(y, p)) + penalty(layer),
     "sum_and_penalty": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / BATCH + penalty(layer),
-    "guide": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / BATCH + tf.nn.scale_regularization_loss(penalty(layer)),
-    "mean_and_sum": lambda y, p, layer: tf.reduce_mean(errors(y, p)) + 0.05 * tf.reduce_sum(tf.abs(p)),
+    "guide": lambda y, p, layer: (
+        tf.reduce_sum(errors(y, p)) / BATCH + tf.nn.scale_regularization_loss(penalty(layer))
+    ),
+    "mean_and_sum": lambda y, p, layer: (
+        tf.reduce_mean(errors(y, p)) + 0.05 * tf.reduce_sum(tf.abs(p))
+    ),
     "keras_and_sum": lambda y, p, layer: keras_mean(y, p) + 0.05 * tf.nn.l2_loss(p),
-    "sum_by_matmul": lambda y, p, layer: 0.1 * tf.linalg.trace(tf.matmul(y - p, y - p, transpose_a=True)),
+    "sum_by_matmul": lambda y, p, layer: (
+        0.1 * tf.linalg.trace(tf.matmul(y - p, y - p, transpose_a=True))
+    ),
     "time_major": lambda y, p, layer: tf.reduce_sum(tf.reduce_mean(tf.transpose((y - p) ** 2), 1)),
     "masked_mean": lambda y, p, layer: masked_mean.python_function(y, p),
     "filtered_mean": lambda y, p, layer: tf.reduce_mean(tf.boolean_mask((y - p) ** 2, y > -0.8)),
-    "filtered_keras": lambda y, p, layer: keras_mean(*(tf.boolean_mask(each, y[:, 0] > -0.8) for each in (y, p))),
+    "filtered_keras": lambda y, p, layer: keras_mean(
+        *(tf.boolean_mask(each, y[:, 0] > -0.8) for each in (y, p))
+    ),
     "root_of_mean": lambda y, p, layer: tf.sqrt(tf.reduce_mean(errors(y, p))),
     "dice": lambda y, p, layer: dice(y, p),
     "maximum": lambda y, p, layer: tf.reduce_max(errors(y, p)),
@@ -87,15 +106,25 @@ GRAPH_LOSSES = {"nested_function": lambda y, p, layer: masked_mean(y, p)}
 # Each takes the gradients and the labels.
 CHANGES = {
     "clipped": lambda gradients, y: tf.clip_by_global_norm(gradients, 0.1)[0],
-    "normalized": lambda gradients, y: [each / (tf.norm(tf.reshape(each, [-1])) + 0.1) for each in gradients],
-    "over_count": lambda gradients, y: [tf.math.divide_no_nan(each, count(y)) for each in gradients],
-    "summed_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce("SUM", gradients),
-    "averaged_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce("MEAN", gradients),
+    "normalized": lambda gradients, y: [
+        each / (tf.norm(tf.reshape(each, [-1])) + 0.1) for each in gradients
+    ],
+    "over_count": lambda gradients, y: [
+        tf.math.divide_no_nan(each, count(y)) for each in gradients
+    ],
+    "summed_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce(
+        "SUM", gradients
+    ),
+    "averaged_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce(
+        "MEAN", gradients
+    ),
 }
 
 
 class Heads(keras.Model):
-    """One layer and one tape for each loss, so that many conventions share a step and none hides another."""
+    """One layer and one tape for each loss, so that many conventions share a step and none hides
+    another.
+    """
 
     def __init__(self, losses, changes=None):
         super().__init__()
@@ -123,21 +152,40 @@ def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled
     """The weights and the logs of each step, by the name of the loss."""
     model, seen = Heads(losses, changes), []
     model.compile(keras.optimizers.SGD(0.1), **compiled)
-    recorder = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: seen.append(dict(logs)))
-    model.fit(X[:samples], Y[:samples], batch_size=batch_size, shuffle=False, verbose=0, callbacks=[recorder])
+    recorder = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: seen.append(dict(logs))
+    )
+    model.fit(
+        X[:samples],
+        Y[:samples],
+        batch_size=batch_size,
+        shuffle=False,
+        verbose=0,
+        callbacks=[recorder],
+    )
     pairs = zip(losses, model.heads, strict=True)
-    return {name: np.concatenate([*map(np.ravel, head.get_weights()), [each[name] for each in seen]]) for name, head in pairs}
+    return {
+        name: np.concatenate([*map(np.ravel, head.get_weights()), [each[name] for each in seen]])
+        for name, head in pairs
+    }
 
 
 def assert_as_one_process(strategy, key, compute):
     """`compute` returns arrays by name."""
     expected = once(key, compute)
-    keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
+    # Only one rank has computed the reference, so layer names would differ.
+    keras.backend.clear_session()
     with strategy.scope():
         found = compute()
     assert found.keys() == expected.keys()
-    differing = [name for name in expected if not np.allclose(found[name], expected[name], rtol=1e-4, atol=1e-5)]
-    assert not differing, "\n".join(f"{name}: {found[name]}, not {expected[name]}" for name in differing)
+    differing = [
+        name
+        for name in expected
+        if not np.allclose(found[name], expected[name], rtol=1e-4, atol=1e-5)
+    ]
+    assert not differing, "\n".join(
+        f"{name}: {found[name]}, not {expected[name]}" for name in differing
+    )
 
 
 @contextlib.contextmanager

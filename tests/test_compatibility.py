@@ -9,10 +9,14 @@ from tfdist.compatibility import check_compatible, CONFLICTS, Feature, markdown_
 from tfdist.errors import IncompatibleFeaturesError
 
 
-@pytest.mark.parametrize("conflict", CONFLICTS, ids=lambda conflict: "+".join(each.name for each in conflict.features))
+@pytest.mark.parametrize(
+    "conflict", CONFLICTS, ids=lambda conflict: "+".join(each.name for each in conflict.features)
+)
 def test_a_conflict_is_refused_only_when_all_its_features_are_in_use(conflict):
     first, *others = conflict.features
-    with refused(IncompatibleFeaturesError, **{each.name.lower(): 2 for each in conflict.features}) as caught:
+    with refused(
+        IncompatibleFeaturesError, **{each.name.lower(): 2 for each in conflict.features}
+    ) as caught:
         check_compatible({first: 2}, dict.fromkeys(others, 2))
     assert conflict.reason in str(caught.value)
     for unused in conflict.features:

@@ -17,7 +17,16 @@ from tests.harness import launch_environ
 
 ROOT = pathlib.Path(__file__).parent.parent
 # What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.
-OF_OTHER_EXTRAS = ("cryptography", "grain", "horovod", "matplotlib", "mpi4py", "prometheus_client", "psutil", "pysyncobj")
+OF_OTHER_EXTRAS = (
+    "cryptography",
+    "grain",
+    "horovod",
+    "matplotlib",
+    "mpi4py",
+    "prometheus_client",
+    "psutil",
+    "pysyncobj",
+)
 UNUSED = ("scipy.signal", "sklearn")  # Keras imports them where they are installed, which is slow
 NOT_SOURCE = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.egg-info", "_build")
 PROGRAM = """
@@ -36,9 +45,12 @@ model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0, callbacks=[tfdist.callbac
 @pytest.fixture(scope="module")
 def built(tmp_path_factory):
     for tool in ("build", "twine"):
-        pytest.importorskip(tool, reason="it is in the extra `dev`, which this environment does not have")
+        pytest.importorskip(
+            tool, reason="it is in the extra `dev`, which this environment does not have"
+        )
     folder, source = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("source")
-    # A build stages its files in the source folder under a fixed name, and each pytest-xdist worker runs this fixture for itself.
+    # A build stages its files in the source folder under a fixed name, and each pytest-xdist worker
+    # runs this fixture for itself.
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(*NOT_SOURCE), dirs_exist_ok=True)
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONWARNINGS"}
     words = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(source)]
@@ -50,24 +62,45 @@ def test_the_source_holds_what_tests_need(built):
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     tracked = {
-        path.relative_to(ROOT).as_posix() for folder in ("tests", "examples", "docker") for path in (ROOT / folder).rglob("*.*")
+        path.relative_to(ROOT).as_posix()
+        for folder in ("tests", "examples", "docker")
+        for path in (ROOT / folder).rglob("*.*")
     }
     needed = {name for name in tracked if "__pycache__" not in name}
     assert not needed - names
-    assert {"Makefile", "setup.cfg", "README.md", "callbacks/__init__.py", "tools/environment.sh"} <= names
+    assert {
+        "Makefile",
+        "setup.cfg",
+        "README.md",
+        "callbacks/__init__.py",
+        "tools/environment.sh",
+    } <= names
 
 
 def test_the_wheel_holds_the_packages_and_no_more(built):
     with zipfile.ZipFile(next(built.glob("*.whl"))) as archive:
         names = archive.namelist()
-    assert {"tfdist/py.typed", "tfdist/callbacks/__init__.py", "tfdist/cli/app.py", "tfdist/pipeline/layers/graph.py"} <= set(names)
-    assert {name.partition("/")[0] for name in names} == {"tfdist", f"tfdist-{tfdist.__version__}.dist-info"}
+    assert {
+        "tfdist/py.typed",
+        "tfdist/callbacks/__init__.py",
+        "tfdist/cli/app.py",
+        "tfdist/pipeline/layers/graph.py",
+    } <= set(names)
+    assert {name.partition("/")[0] for name in names} == {
+        "tfdist",
+        f"tfdist-{tfdist.__version__}.dist-info",
+    }
     for folder, installed in (("tfdist", "tfdist"), ("callbacks", "tfdist/callbacks")):
-        assert {f"{installed}/{path.relative_to(ROOT / folder)}" for path in (ROOT / folder).rglob("*.py")} <= set(names)
+        assert {
+            f"{installed}/{path.relative_to(ROOT / folder)}"
+            for path in (ROOT / folder).rglob("*.py")
+        } <= set(names)
 
 
 def test_the_description_is_fit_to_be_shown(built):
-    subprocess.run([sys.executable, "-m", "twine", "check", "--strict", *map(str, built.iterdir())], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "twine", "check", "--strict", *map(str, built.iterdir())], check=True
+    )
 
 
 def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
@@ -76,16 +109,27 @@ def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
     empty.mkdir()
     (empty / "train.py").write_text(PROGRAM.format(site=str(home)))
     environ = launch_environ(tmp_path) | {"PYTHONPATH": ""}
-    subprocess.run([home / "bin" / "tfdist", "run", "-np", "2", "train.py"], check=True, cwd=empty, env=environ)
+    subprocess.run(
+        [home / "bin" / "tfdist", "run", "-np", "2", "train.py"], check=True, cwd=empty, env=environ
+    )
     check = [home / "bin" / "tfdist", "check", "--json"]
-    report = subprocess.run(check, check=False, cwd=empty, env=environ, stdout=subprocess.PIPE).stdout  # a machine may have faults
+    # A machine may have faults.
+    report = subprocess.run(
+        check, check=False, cwd=empty, env=environ, stdout=subprocess.PIPE
+    ).stdout
     assert b'"sum_is_right": true' in report
 
 
 def install(wheel, home):
-    """Makes an environment with the wheel. Tests have no network: it borrows TensorFlow, but not the hook that finds this clone."""
+    """Makes an environment with the wheel.
+
+    Tests have no network: it borrows TensorFlow, but not the hook that finds this clone.
+    """
     venv.create(home, symlinks=True)
-    subprocess.run([sys.executable, "-m", "pip", "--python", home, "install", "--quiet", "--no-deps", wheel], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "pip", "--python", home, "install", "--quiet", "--no-deps", wheel],
+        check=True,
+    )
     site = pathlib.Path(sysconfig.get_path("purelib", vars={"base": home}))
     hidden = f"import sys; sys.modules.update(dict.fromkeys({OF_OTHER_EXTRAS + UNUSED}))"
     (site / "borrowed.pth").write_text(f"{sysconfig.get_path('purelib')}\n{hidden}\n")

@@ -20,7 +20,11 @@ TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == 
 # What a page says that its first script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
 FIGURE_PAGES = {page: (ROOT / page).read_text() for page in figures.PAGES}
-BLOCKS = [(page.name, block) for page in PAGES for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
+BLOCKS = [
+    (page.name, block)
+    for page in PAGES
+    for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
+]
 
 
 @pytest.mark.parametrize(("page", "block"), BLOCKS, ids=[page for page, _ in BLOCKS])
@@ -44,7 +48,9 @@ def test_block_runs(page, block, tmp_path, monkeypatch):
 def test_a_task_begins_with_a_script_and_has_a_picture(page):
     lead, fence, rest = page.read_text().partition("```python")
     assert fence
-    assert not re.search(r"^(## |\| |1\. )", lead, re.MULTILINE), "a section, table or list stands before the script"
+    assert not re.search(r"^(## |\| |1\. )", lead, re.MULTILINE), (
+        "a section, table or list stands before the script"
+    )
     assert "![" in rest
 
 
@@ -62,15 +68,25 @@ def anchors(page):
 
 
 def commands(beginning):
-    """Commands of all pages that begin so: indented lines, without what follows as a remark, and those between backticks."""
-    line = re.compile(rf"^ {{4,}}(?:sudo |until )?({beginning} .*?)(?:;.*|  +.*|  # .*)?$", re.MULTILINE)
+    """Commands of all pages that begin so: indented lines, without what follows as a remark, and
+    those between backticks.
+    """
+    line = re.compile(
+        rf"^ {{4,}}(?:sudo |until )?({beginning} .*?)(?:;.*|  +.*|  # .*)?$", re.MULTILINE
+    )
     inline = re.compile(rf"`({beginning} [^`]*)`")
     pages = [(page.name, page.read_text()) for page in PAGES]
-    found = [(name, command) for name, text in pages for command in [*line.findall(text), *inline.findall(text)]]
+    found = [
+        (name, command)
+        for name, text in pages
+        for command in [*line.findall(text), *inline.findall(text)]
+    ]
     return [(name, command) for name, command in found if "..." not in command]
 
 
-@pytest.mark.parametrize(("page", "line"), commands("tfdist (?:run|check|plan)"), ids=lambda value: value)
+@pytest.mark.parametrize(
+    ("page", "line"), commands("tfdist (?:run|check|plan)"), ids=lambda value: value
+)
 def test_our_commands_have_these_options(page, line, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     pathlib.Path("hosts").write_text("a slots=4\n")
@@ -94,14 +110,21 @@ def test_other_commands_name_what_is_there():
 
 def test_each_benchmark_has_its_place_and_its_results():
     page = (ROOT / "docs" / "benchmarks.md").read_text()
-    scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"all", "common", "hosts"}
+    scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {
+        "all",
+        "common",
+        "hosts",
+    }
     assert set(re.findall(r"(\w+)\.py", page)) >= scripts
     assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
 
 
 def test_figures_are_the_stored_results():
     assert figures.refreshed(FIGURE_PAGES) == FIGURE_PAGES, "run `python -m tools.figures`"
-    for pattern, stale in ((r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n"), (r"\d<!--", "7<!--")):
+    for pattern, stale in (
+        (r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n"),
+        (r"\d<!--", "7<!--"),
+    ):
         pages = {page: re.sub(pattern, stale, text) for page, text in FIGURE_PAGES.items()}
         assert pages != FIGURE_PAGES
         assert figures.refreshed(pages) == FIGURE_PAGES
@@ -131,13 +154,19 @@ def test_results_that_the_benchmark_page_states_in_words():
 
 
 def test_each_paper_is_named_where_its_rule_is():
-    papers = re.findall(r"^- (.*?): (.*)", (ROOT / "docs" / "algorithms.md").read_text(), re.MULTILINE)
-    rows = [(paper, file) for paper, links in papers for file in re.findall(r"\]\(\.\./(.*?)\)", links)]
+    papers = re.findall(
+        r"^- (.*?): (.*)", (ROOT / "docs" / "algorithms.md").read_text(), re.MULTILINE
+    )
+    rows = [
+        (paper, file) for paper, links in papers for file in re.findall(r"\]\(\.\./(.*?)\)", links)
+    ]
     assert len(rows) > 25
     for paper, file in rows:
         text = (ROOT / file).read_text()
         number = re.search(r"arXiv ([\d.]+)", paper)
-        assert (number.group(1) if number else paper.split(",")[0].split(" ")[0]) in " ".join(text.split()), f"{paper}: {file}"
+        assert (number.group(1) if number else paper.split(",")[0].split(" ")[0]) in " ".join(
+            text.split()
+        ), f"{paper}: {file}"
 
 
 @pytest.mark.parametrize("module", ["callbacks", "optimizers", "pipeline", "sync"])

@@ -12,7 +12,11 @@ import tensorflow as tf
 import tfdist
 
 ROOT = pathlib.Path(__file__).parent.parent
-FILES = [path.relative_to(ROOT) for folder in ("tfdist", "callbacks") for path in sorted((ROOT / folder).rglob("*.py"))]
+FILES = [
+    path.relative_to(ROOT)
+    for folder in ("tfdist", "callbacks")
+    for path in sorted((ROOT / folder).rglob("*.py"))
+]
 MODULES = [
     ".".join(path.with_suffix("").parts).replace("callbacks", "tfdist.callbacks", 1)
     for path in FILES
@@ -21,14 +25,26 @@ MODULES = [
 
 
 def test_examples_are_found():
-    assert {"tfdist.strategy.hierarchical", "tfdist.optimizers.lars", "tfdist.callbacks.step_time"} <= set(MODULES)
+    assert {
+        "tfdist.strategy.hierarchical",
+        "tfdist.optimizers.lars",
+        "tfdist.callbacks.step_time",
+    } <= set(MODULES)
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name):
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
-    extra = {"keras": keras, "np": np, "tf": tf, "tfdist": tfdist, "model": model, "x": np.ones((8, 1)), "y": np.ones((8, 1))}
+    extra = {
+        "keras": keras,
+        "np": np,
+        "tf": tf,
+        "tfdist": tfdist,
+        "model": model,
+        "x": np.ones((8, 1)),
+        "y": np.ones((8, 1)),
+    }
     results = doctest.testmod(importlib.import_module(name), extraglobs=extra)
     assert results.attempted > 0
     assert results.failed == 0

@@ -31,7 +31,9 @@ def test_nobody_sees_a_part_of_a_file():
     os.makedirs("cache", exist_ok=True)  # else Keras takes a folder that all tests share
     for _ in range(3):  # Keras unpacks each time
         origin = f"file://{os.path.abspath('flowers.tar.gz')}"
-        folder = keras.utils.get_file("flowers.tar.gz", origin=origin, untar=True, cache_dir=os.path.abspath("cache"))
+        folder = keras.utils.get_file(
+            "flowers.tar.gz", origin=origin, untar=True, cache_dir=os.path.abspath("cache")
+        )
         rose = os.path.join(folder, "flowers/rose" if KERAS_3 else "rose")
         for number in range(200):
             assert np.load(os.path.join(rose, f"{number}.npy")).sum() == 1999000

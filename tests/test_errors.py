@@ -9,7 +9,11 @@ import pytest
 from tfdist import errors
 
 ROOT = pathlib.Path(__file__).parent.parent
-CLASSES = {name: each for name, each in vars(errors).items() if isinstance(each, type) and each is not errors.TfdistError}
+CLASSES = {
+    name: each
+    for name, each in vars(errors).items()
+    if isinstance(each, type) and each is not errors.TfdistError
+}
 UNTYPED = {"Exception", "RuntimeError", "TypeError", "ValueError"}
 
 
@@ -30,6 +34,12 @@ def test_the_package_raises_its_own_errors():
 def test_an_error_is_a_built_in_one_with_facts(name):
     error = pickle.loads(pickle.dumps(CLASSES[name]("It is wrong.", steps=0, name="a")))
     assert isinstance(error, errors.TfdistError)
-    assert any(base.__module__ == "builtins" and base not in Exception.__mro__ for base in type(error).__mro__)
-    assert (str(error), error.received) == ("It is wrong. Received: steps=0, name='a'.", {"steps": 0, "name": "a"})
+    assert any(
+        base.__module__ == "builtins" and base not in Exception.__mro__
+        for base in type(error).__mro__
+    )
+    assert (str(error), error.received) == (
+        "It is wrong. Received: steps=0, name='a'.",
+        {"steps": 0, "name": "a"},
+    )
     assert f"`{name}`" in (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()

@@ -89,7 +89,12 @@ def ends(pid):
 @LAUNCHERS
 def test_hang_of_one_rank_is_named_and_ended(launcher, tmp_path):
     with pytest.raises(RanksFailed, match="Rank 1 hung: it did not end within 5 s"):
-        run_on_ranks(hangs_on_rank_1, Layout(2, 1, launcher), timeout_s=5, environ={"PID_FILE": str(tmp_path / "pid")})
+        run_on_ranks(
+            hangs_on_rank_1,
+            Layout(2, 1, launcher),
+            timeout_s=5,
+            environ={"PID_FILE": str(tmp_path / "pid")},
+        )
     assert ends(int((tmp_path / "pid").read_text()))
 
 
@@ -103,14 +108,18 @@ def keeps_to_itself():
 @LAUNCHERS
 def test_ranks_share_neither_folder_nor_random_numbers(launcher, tmp_path):
     """Though they are forked from one process."""
-    run_on_ranks(keeps_to_itself, Layout(2, 1, launcher), timeout_s=60, environ={"NUMBERS": str(tmp_path)})
+    run_on_ranks(
+        keeps_to_itself, Layout(2, 1, launcher), timeout_s=60, environ={"NUMBERS": str(tmp_path)}
+    )
     first, second = (json.loads((tmp_path / rank).read_text()) for rank in "01")
     assert first["numpy"] != second["numpy"]
     assert first["python"] != second["python"]
 
 
 def test_a_process_that_nobody_waits_for_is_ended(tmp_path):
-    process = Process(preloaded(), "tests.preloaded:execute", ["sleep", "600"], tmp_path / "log", dict(os.environ))
+    process = Process(
+        preloaded(), "tests.preloaded:execute", ["sleep", "600"], tmp_path / "log", dict(os.environ)
+    )
     with pytest.raises(TimeoutError, match=r"did not end within 0\.1 s"):
         process.wait(0.1)
     process.kill()
@@ -125,7 +134,12 @@ def starts_another_program():
 
 def test_what_a_hanging_rank_has_started_is_ended_too(tmp_path):
     with pytest.raises(RanksFailed, match="Rank 0 hung"):
-        run_on_ranks(starts_another_program, Layout(), timeout_s=3, environ={"PID_FILE": str(tmp_path / "pid")})
+        run_on_ranks(
+            starts_another_program,
+            Layout(),
+            timeout_s=3,
+            environ={"PID_FILE": str(tmp_path / "pid")},
+        )
     assert ends(int((tmp_path / "pid").read_text()))
 
 

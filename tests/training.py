@@ -22,7 +22,13 @@ def dense(units, seed, **kwargs):
 
 
 def mlp(**kwargs):
-    return keras.Sequential([keras.Input((6,)), dense(8, 1, activation="tanh", **kwargs), dense(1, 2, activation="sigmoid")])
+    return keras.Sequential(
+        [
+            keras.Input((6,)),
+            dense(8, 1, activation="tanh", **kwargs),
+            dense(1, 2, activation="sigmoid"),
+        ]
+    )
 
 
 def some_data(rows=48, features=6, seed=0):
@@ -44,7 +50,9 @@ class Trained:
 
 
 def train(strategy, build, data, *, fit=None, **compile_kwargs):
-    """Trains under the strategy, and, once for all layouts, without; returns the model, or its `Trained`, and history of both.
+    """Trains under the strategy, and, once for all layouts, without.
+
+    Returns the model, or its `Trained`, and history of both.
 
     Args:
         strategy: The strategy.
@@ -53,7 +61,10 @@ def train(strategy, build, data, *, fit=None, **compile_kwargs):
         fit: Its arguments.
         **compile_kwargs: A function for each argument of `compile`, which creates it.
     """
-    return [train_ours(strategy, build, data, fit=fit, **compile_kwargs), train_plain(build, data, fit=fit, **compile_kwargs)]
+    return [
+        train_ours(strategy, build, data, fit=fit, **compile_kwargs),
+        train_plain(build, data, fit=fit, **compile_kwargs),
+    ]
 
 
 def train_ours(strategy, build, data, *, fit=None, **compile_kwargs):
@@ -81,7 +92,9 @@ def _compiled(build, compile_kwargs):
 
 
 def _key(model, data, fit, compile_kwargs):
-    """The cache key of a training: layers, optimizer, loss, metrics, initial weights, data and arguments."""
+    """The cache key of a training: layers, optimizer, loss, metrics, initial weights, data and
+    arguments.
+    """
 
     class Call:
         method, arguments = "fit", {}
@@ -107,7 +120,9 @@ def assert_same_training(results, tolerance=TOLERANCE):
         np.testing.assert_allclose(mine, theirs, rtol=0, atol=tolerance)
     assert our_history.keys() == plain_history.keys()
     for name in our_history:
-        np.testing.assert_allclose(our_history[name], plain_history[name], rtol=1e-4, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(
+            our_history[name], plain_history[name], rtol=1e-4, atol=1e-5, err_msg=name
+        )
 
 
 def assert_equal_on_all_ranks(strategy, arrays):

@@ -23,8 +23,18 @@ if TYPE_CHECKING:
     from tfdist.strategy import HierarchicalStrategy as HierarchicalStrategy
     from tfdist.strategy.distribute import distribute as distribute
 else:
-    # Imported when first used: TensorFlow takes three seconds, which the command line need not wait for.
-    _MODULES = ("callbacks", "compression", "data", "errors", "mixed_precision", "optimizers", "pipeline", "sync")
+    # Imported when first used: TensorFlow takes three seconds, which the command line need not wait
+    # for.
+    _MODULES = (
+        "callbacks",
+        "compression",
+        "data",
+        "errors",
+        "mixed_precision",
+        "optimizers",
+        "pipeline",
+        "sync",
+    )
     _NAMES = {
         "HierarchicalStrategy": "strategy",
         "RankMismatchError": "errors",

@@ -16,7 +16,9 @@ def check_known(name: str, value: object, known: Collection[object]) -> None:
 def local_folder(directory: str | os.PathLike[str]) -> pathlib.Path:
     """Refuses a URL, for which a folder such as "gs:" would be made here."""
     if "://" in str(directory):
-        raise InvalidArgumentError("`directory` must be a local path: mount the bucket.", directory=directory)
+        raise InvalidArgumentError(
+            "`directory` must be a local path: mount the bucket.", directory=directory
+        )
     return pathlib.Path(directory).expanduser()
 
 

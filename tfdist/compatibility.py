@@ -1,7 +1,7 @@
 """The one table of features that cannot be combined, with the reason for each.
 
-Components, optimizers and callbacks only say which features they are; none tests for another. `python -m tfdist.compatibility`
-prints the table for docs/compatibility.md.
+Components, optimizers and callbacks only say which features they are; none tests for another.
+`python -m tfdist.compatibility` prints the table for docs/compatibility.md.
 """
 
 import enum
@@ -51,7 +51,10 @@ class Feature(enum.Enum):
 
 
 Features: TypeAlias = Mapping[Feature, object]
-"""The features in use, each with the value that an error shows for it. A value that is None or False means "not in use"."""
+"""The features in use, each with the value that an error shows for it.
+
+A value that is None or False means "not in use".
+"""
 
 
 class Conflict(NamedTuple):
@@ -66,39 +69,91 @@ def _conflict(names: str, reason: str) -> Conflict:
 
 
 CONFLICTS = (
-    _conflict("SHARDING RANK_SYNC", "ranks that share an optimizer state must take their steps together"),
-    _conflict("GLOBAL_SHARDING SYNC", 'only the ranks of a host take their steps together; use `shard_optimizer="hosts"`'),
+    _conflict(
+        "SHARDING RANK_SYNC", "ranks that share an optimizer state must take their steps together"
+    ),
+    _conflict(
+        "GLOBAL_SHARDING SYNC",
+        'only the ranks of a host take their steps together; use `shard_optimizer="hosts"`',
+    ),
     _conflict("SHARDING DGC", "DGC needs a residual of full size on every rank"),
-    _conflict("WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"),
-    _conflict("WEIGHT_SHARDING EAGER", "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`"),
-    _conflict("WEIGHT_SHARDING LOCAL_PIPELINE", "gathers run in one order, so stages would take turns; use a pipeline over ranks"),
+    _conflict(
+        "WEIGHT_SHARDING SEVERAL_DEVICES", "shards belong to processes; start one for each device"
+    ),
+    _conflict(
+        "WEIGHT_SHARDING EAGER",
+        "gathers are scheduled in the traced graph; use `tf.function`, and not `run_eagerly`",
+    ),
+    _conflict(
+        "WEIGHT_SHARDING LOCAL_PIPELINE",
+        "gathers run in one order, so stages would take turns; use a pipeline over ranks",
+    ),
     _conflict("WEIGHT_SHARDING SYNC", "ranks gather weights from each other in every step"),
-    _conflict("WEIGHT_SHARDING POWER_SGD", "PowerSGD needs a residual of full size on every rank; use `bf16` or `int8`"),
+    _conflict(
+        "WEIGHT_SHARDING POWER_SGD",
+        "PowerSGD needs a residual of full size on every rank; use `bf16` or `int8`",
+    ),
     _conflict("WEIGHT_SHARDING DGC", "DGC needs a residual of full size on every rank"),
-    _conflict("WEIGHT_SHARDING KFAC", "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`"),
+    _conflict(
+        "WEIGHT_SHARDING KFAC",
+        "K-FAC needs whole factors, which are larger than the weights; use `shard_optimizer`",
+    ),
     _conflict("ELASTIC KERAS_2", "only the steps of Keras 3 can be repeated"),
     _conflict("ELASTIC NATIVE_ALL_REDUCE", "the backend's own all-reduce cannot be reconfigured"),
     _conflict("ELASTIC PIPELINE_OVER_RANKS", "the stages of a lost rank would be lost with it"),
     _conflict("ELASTIC ASYNC_PIPELINE", "a step cannot be repeated while later ones are in flight"),
-    _conflict("ELASTIC CUSTOM_SYNC", "tfdist cannot recover a custom policy's state from a lost rank"),
-    _conflict("ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"),
-    _conflict("SYNC POWER_SGD", "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds"),
-    _conflict("SYNC PER_STEP_CALLBACK", "between synchronizations each rank has a loss and a gradient of its own"),
+    _conflict(
+        "ELASTIC CUSTOM_SYNC", "tfdist cannot recover a custom policy's state from a lost rank"
+    ),
+    _conflict(
+        "ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"
+    ),
+    _conflict(
+        "SYNC POWER_SGD",
+        "PowerSGD reuses the directions of the previous step; use `int8`, or longer rounds",
+    ),
+    _conflict(
+        "SYNC PER_STEP_CALLBACK",
+        "between synchronizations each rank has a loss and a gradient of its own",
+    ),
     _conflict(
         "BACKGROUND_SYNC NATIVE_ALL_REDUCE ORDERED_BACKEND",
         "the backend's all-reduce cannot run concurrently with other collectives",
     ),
     _conflict("LOCAL_WEIGHTS DGC", "DGC communicates in every step"),
     _conflict("STALE_GRADIENTS DGC", "DGC communicates in every step"),
-    _conflict("STALE_GRADIENTS LOSS_SCALING FP16", "gradients are sent unscaled, and small ones would underflow; use `bf16`"),
-    _conflict("STALE_GRADIENTS KFAC", "ranks would wait for each other to sum K-FAC's factors; use `LocalSGD`"),
-    _conflict("FEDERATED KFAC", "K-FAC's factors are optimizer state, which is discarded after each client"),
+    _conflict(
+        "STALE_GRADIENTS LOSS_SCALING FP16",
+        "gradients are sent unscaled, and small ones would underflow; use `bf16`",
+    ),
+    _conflict(
+        "STALE_GRADIENTS KFAC",
+        "ranks would wait for each other to sum K-FAC's factors; use `LocalSGD`",
+    ),
+    _conflict(
+        "FEDERATED KFAC",
+        "K-FAC's factors are optimizer state, which is discarded after each client",
+    ),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
-    _conflict("PIPELINE_OVER_RANKS HOROVOD", "stages need point-to-point messages, which the MPI and TCP backends have"),
-    _conflict("RANK_CLIENTS PIPELINE_OVER_RANKS", "each rank is a client, whose samples must not leave it"),
-    _conflict("PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING", "stages have no common step at which to skip an update"),
-    _conflict("ASYNC_PIPELINE GLOBAL_CLIPPING", "a stage updates before earlier ones have their gradients; use `clipnorm`"),
-    _conflict("WEIGHT_PREDICTION DGC", 'sparse updates do not repeat, and each rank has its own momentum; use `"stash"`'),
+    _conflict(
+        "PIPELINE_OVER_RANKS HOROVOD",
+        "stages need point-to-point messages, which the MPI and TCP backends have",
+    ),
+    _conflict(
+        "RANK_CLIENTS PIPELINE_OVER_RANKS", "each rank is a client, whose samples must not leave it"
+    ),
+    _conflict(
+        "PIPELINE_OVER_RANKS ASYNC_PIPELINE LOSS_SCALING",
+        "stages have no common step at which to skip an update",
+    ),
+    _conflict(
+        "ASYNC_PIPELINE GLOBAL_CLIPPING",
+        "a stage updates before earlier ones have their gradients; use `clipnorm`",
+    ),
+    _conflict(
+        "WEIGHT_PREDICTION DGC",
+        'sparse updates do not repeat, and each rank has its own momentum; use `"stash"`',
+    ),
     _conflict("TIED_OVER_RANKS DGC", "each stage would send different elements of it"),
     _conflict("POWER_SGD DGC", "both compress the same matrices"),
 )
@@ -110,20 +165,32 @@ def check_compatible(*in_use: Features) -> None:
     Raises:
         IncompatibleFeaturesError: Which names the features and the reason.
     """
-    values = {feature: value for each in in_use for feature, value in each.items() if value is not None and value is not False}
+    values = {
+        feature: value
+        for each in in_use
+        for feature, value in each.items()
+        if value is not None and value is not False
+    }
     for features, reason in CONFLICTS:
         if all(feature in values for feature in features):
             first, *others = (feature.value for feature in features)
             raise IncompatibleFeaturesError(
-                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Remove one of them.",
+                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Remove one of "
+                "them.",
                 **{feature.name.lower(): values[feature] for feature in features},
             )
 
 
 def markdown_table() -> str:
     """The table for the docs."""
-    rows = [(first.value, " and ".join(each.value for each in others), reason) for (first, *others), reason in CONFLICTS]
-    return "".join(f"| {' | '.join(row)} |\n" for row in [("feature", "cannot be combined with", "because"), ("---",) * 3, *rows])
+    rows = [
+        (first.value, " and ".join(each.value for each in others), reason)
+        for (first, *others), reason in CONFLICTS
+    ]
+    return "".join(
+        f"| {' | '.join(row)} |\n"
+        for row in [("feature", "cannot be combined with", "because"), ("---",) * 3, *rows]
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""The errors that tfdist raises. Each derives from the built-in type that a caller would expect, so `except ValueError` works."""
+"""The errors that tfdist raises.
+
+Each derives from the built-in type that a caller would expect, so `except ValueError` works.
+"""
 
 
 class TfdistError(Exception):
@@ -38,7 +41,9 @@ class UnsupportedError(TfdistError, ValueError):
 
 
 class UnsupportedStepError(UnsupportedError):
-    """A training, test or prediction step would give another result on several replicas than in one process."""
+    """A training, test or prediction step would give another result on several replicas than in one
+    process.
+    """
 
 
 class CompilationError(UnsupportedError):
@@ -46,23 +51,32 @@ class CompilationError(UnsupportedError):
 
 
 class IncompatibleFeaturesError(UnsupportedError):
-    """Features cannot be used together; `received` has their names in `tfdist.compatibility.Feature`, in lower case."""
+    """Features cannot be used together; `received` has their names in
+    `tfdist.compatibility.Feature`, in lower case.
+    """
 
 
 class CheckpointError(TfdistError, ValueError):
-    """A checkpoint or other stored file is damaged, does not fit the model, or cannot be written."""
+    """A checkpoint or other stored file is damaged, does not fit the model, or cannot be
+    written.
+    """
 
 
 class UsageError(TfdistError, RuntimeError):
-    """Something was called at the wrong time or place, such as after TensorFlow has started, or outside of `fit`."""
+    """Something was called at the wrong time or place, such as after TensorFlow has started, or
+    outside of `fit`.
+    """
 
 
 class LaunchError(TfdistError, RuntimeError):
-    """The job could not start or was started wrongly: its launcher, backend, devices or packages do not fit."""
+    """The job could not start or was started wrongly: its launcher, backend, devices or packages do
+    not fit.
+    """
 
 
 class RankMismatchError(TfdistError, RuntimeError):
-    """The ranks of a job disagree on what they do, on their settings or on their data; or one has left.
+    """The ranks of a job disagree on what they do, on their settings or on their data; or one has
+    left.
 
     Example:
         >>> try:
@@ -77,7 +91,9 @@ class CommunicationError(TfdistError, ConnectionError):
 
 
 class StateLostError(TfdistError, RuntimeError):
-    """An elastic job has lost all ranks that held some of its state, and must restart from a checkpoint."""
+    """An elastic job has lost all ranks that held some of its state, and must restart from a
+    checkpoint.
+    """
 
 
 class MissingPackageError(TfdistError, ImportError):

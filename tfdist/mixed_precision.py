@@ -28,10 +28,11 @@ _Step = Callable[[list[Gradient]], None]
 
 
 def set_global_policy(policy: str) -> None:
-    """Sets the dtype policy: layers created from now on compute in half precision and keep float32 weights.
+    """Sets the dtype policy: layers created from now on compute in half precision and keep float32
+    weights.
 
-    With "mixed_float16", `compile` wraps the optimizer in a `LossScaleOptimizer`. "mixed_bfloat16" has the range of float32 and
-    needs no loss scaling.
+    With "mixed_float16", `compile` wraps the optimizer in a `LossScaleOptimizer`. "mixed_bfloat16"
+    has the range of float32 and needs no loss scaling.
 
     Args:
         policy: "mixed_float16", "mixed_bfloat16" or "float32".
@@ -59,18 +60,20 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     else:                             no step;                             S = max(S / 2, min_scale)
     ```
 
-    All replicas of all ranks skip a step together. Keras 3 checks only the first replica's gradients, so an infinity on another
-    replica reaches the weights. If the inner optimizer does not all-reduce every batch (`DGC`, accumulation), the replicas
-    all-reduce a flag that says whether their gradients are finite, and a skipped step leaves no trace in its state. With
-    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it again; with accumulation too,
-    G is that of a whole update, which counts as one step.
+    All replicas of all ranks skip a step together. Keras 3 checks only the first replica's
+    gradients, so an infinity on another replica reaches the weights. If the inner optimizer does
+    not all-reduce every batch (`DGC`, accumulation), the replicas all-reduce a flag that says
+    whether their gradients are finite, and a skipped step leaves no trace in its state. With
+    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it
+    again; with accumulation too, G is that of a whole update, which counts as one step.
 
     Args:
         inner_optimizer: Any Keras optimizer.
         initial_scale: The initial S, above 0. Defaults to 2^15.
         dynamic_growth_steps: The number of finite steps after which S is doubled. Defaults to 2000.
         min_scale: The lower bound of S. Defaults to 1.
-        max_skipped_steps: After this many consecutive skipped steps, `fit` fails on every rank. Defaults to 50.
+        max_skipped_steps: After this many consecutive skipped steps, `fit` fails on every rank.
+            Defaults to 50.
         name: The optimizer's name.
 
     Raises:
@@ -97,12 +100,20 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         name: str | None = None,
     ) -> None:
         check_number("initial_scale", initial_scale, lambda s: s > 0, "a number above 0")
-        check_number("dynamic_growth_steps", dynamic_growth_steps, lambda n: n >= 1, "an integer of 1 or more")
+        check_number(
+            "dynamic_growth_steps",
+            dynamic_growth_steps,
+            lambda n: n >= 1,
+            "an integer of 1 or more",
+        )
         check_number("min_scale", min_scale, lambda s: s > 0, "a number above 0")
-        check_number("max_skipped_steps", max_skipped_steps, lambda n: n >= 1, "an integer of 1 or more")
+        check_number(
+            "max_skipped_steps", max_skipped_steps, lambda n: n >= 1, "an integer of 1 or more"
+        )
         if scales_loss(inner_optimizer):
             raise UnsupportedError(
-                "`inner_optimizer` already scales the loss: remove its LossScaleOptimizer or `loss_scale_factor`.",
+                "`inner_optimizer` already scales the loss: remove its LossScaleOptimizer or "
+                "`loss_scale_factor`.",
                 inner_optimizer=type(inner_optimizer).__name__,
             )
         settings = {"initial_scale": initial_scale, "dynamic_growth_steps": dynamic_growth_steps}
@@ -111,7 +122,9 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
     @classmethod
     def take_over(cls, optimizer: keras.optimizers.Optimizer) -> None:
-        """Converts Keras's own `LossScaleOptimizer` to this class in place, keeping its current scale."""
+        """Converts Keras's own `LossScaleOptimizer` to this class in place, keeping its current
+        scale.
+        """
         optimizer.__class__ = cls
         optimizer._set_limits(1.0, 50)
 
@@ -121,7 +134,9 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         is_built = not KERAS_3 or self.built
         return float(self.scale_variable.numpy() if is_built else self.initial_scale)
 
-    def scaled_step(self, gradients: list[Gradient], variables: list[tf.Variable], *, summed: bool) -> None:
+    def scaled_step(
+        self, gradients: list[Gradient], variables: list[tf.Variable], *, summed: bool
+    ) -> None:
         local = wants_local(self.inner_optimizer) and not summed
         strategy = tf.distribute.get_strategy()
         # In a local step, the sync policy may delay the gradients or add to them.
@@ -130,16 +145,32 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         apply = apply_local if local else apply_reduced
 
         def step(values: list[Gradient]) -> None:
-            apply(self.inner_optimizer, values if is_isolated else [self.unscale(value) for value in values], variables)
+            apply(
+                self.inner_optimizer,
+                values if is_isolated else [self.unscale(value) for value in values],
+                variables,
+            )
 
-        if local and is_isolated and Feature.STALE_GRADIENTS in runner_of(strategy).features and accumulates(self):
-            with checking_updates(self._step_if_finite):  # ranks would wait in every batch to agree on skipping it
+        if (
+            local
+            and is_isolated
+            and Feature.STALE_GRADIENTS in runner_of(strategy).features
+            and accumulates(self)
+        ):
+            # Ranks would wait in every batch to agree on skipping it.
+            with checking_updates(self._step_if_finite):
                 step(gradients)
         else:
             self._step_if_finite(gradients, variables, step, local=local, summed=summed)
 
     def _step_if_finite(
-        self, gradients: list[Gradient], variables: list[tf.Variable], step: _Step, *, local: bool = False, summed: bool = False
+        self,
+        gradients: list[Gradient],
+        variables: list[tf.Variable],
+        step: _Step,
+        *,
+        local: bool = False,
+        summed: bool = False,
     ) -> None:
         strategy = tf.distribute.get_strategy()
         is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
@@ -147,22 +178,38 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         values = gradients if local or summed else all_reduce_gradients(gradients, variables)
         context = tf.distribute.get_replica_context()
         flag = context.all_reduce("SUM", 1.0 - _finite(gradients)) if local else tf.zeros([])
-        # The stages of an asynchronous pipeline share one count of accumulated batches, so a skipped one must add zeros.
+        # The stages of an asynchronous pipeline share one count of accumulated batches, so a
+        # skipped one must add zeros.
         adds_zeros = (
-            local and accumulates(self) and pipeline_features(getattr(current_call(), "model", None)).get(Feature.ASYNC_PIPELINE)
+            local
+            and accumulates(self)
+            and pipeline_features(getattr(current_call(), "model", None)).get(
+                Feature.ASYNC_PIPELINE
+            )
         )
 
-        def decide(distribution: tf.distribute.Strategy, values: list[Gradient], flag: tf.Tensor) -> None:
+        def decide(
+            distribution: tf.distribute.Strategy, values: list[Gradient], flag: tf.Tensor
+        ) -> None:
             first = [distribution.experimental_local_results(value)[0] for value in values]
             total = distribution.experimental_local_results(flag)[0]
-            total = runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
+            total = (
+                runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
+            )
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
             if adds_zeros:
-                distribution.extended.call_for_each_replica(step, args=([tf.where(good, v, tf.zeros_like(v)) for v in first],))
+                distribution.extended.call_for_each_replica(
+                    step, args=([tf.where(good, v, tf.zeros_like(v)) for v in first],)
+                )
             if_good: _Step = (lambda _: None) if adds_zeros else step
-            tf.cond(good, lambda: self._apply_step(distribution, values, if_good), lambda: self._skip(staleness))
-            if KERAS_3 and not (local or is_isolated):  # else gradients are unscaled before the all-reduce
+            tf.cond(
+                good,
+                lambda: self._apply_step(distribution, values, if_good),
+                lambda: self._skip(staleness),
+            )
+            # Else gradients are unscaled before the all-reduce.
+            if KERAS_3 and not (local or is_isolated):
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))
@@ -173,16 +220,23 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     def get_config(self) -> dict[str, object]:
         config = super().get_config()
         config.pop("dynamic", None)
-        return {**config, "min_scale": self._min_scale, "max_skipped_steps": self._max_skipped_steps}
+        return {
+            **config,
+            "min_scale": self._min_scale,
+            "max_skipped_steps": self._max_skipped_steps,
+        }
 
     def _set_limits(self, min_scale: float, max_skipped_steps: int) -> None:
         self._min_scale, self._max_skipped_steps = min_scale, max_skipped_steps
         with tf.init_scope():
             skipped = tf.Variable(0, dtype=tf.int64, trainable=False, name="skipped_steps")
-        # A closure hides it from variable tracking, so that saved files match those of Keras's class.
+        # A closure hides it from variable tracking, so that saved files match those of Keras's
+        # class.
         self._skipped: Callable[[], tf.Variable] = lambda: skipped
 
-    def _apply_step(self, distribution: tf.distribute.Strategy, values: list[Gradient], step: _Step) -> tf.Tensor:
+    def _apply_step(
+        self, distribution: tf.distribute.Strategy, values: list[Gradient], step: _Step
+    ) -> tf.Tensor:
         distribution.extended.call_for_each_replica(step, args=(values,))
         scale, count = self.scale_variable, self.good_steps
         steps = count.read_value() + 1
@@ -194,20 +248,26 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         return tf.zeros([])
 
     def _skip(self, staleness: int) -> tf.Tensor:
-        # The count is negative while gradients of an earlier scale arrive, which say nothing about the current one.
+        # The count is negative while gradients of an earlier scale arrive, which say nothing about
+        # the current one.
         scale, count = self.scale_variable.read_value(), self.good_steps.read_value()
         is_current = count >= 0
         skipped = self._skipped().read_value() + tf.cast(is_current, tf.int64)
         self._skipped().assign(skipped)
-        self.scale_variable.assign(tf.where(is_current, tf.maximum(0.5 * scale, self._min_scale), scale))
-        self.good_steps.assign(tf.where(is_current, tf.constant(-staleness, count.dtype), count + 1))
+        self.scale_variable.assign(
+            tf.where(is_current, tf.maximum(0.5 * scale, self._min_scale), scale)
+        )
+        self.good_steps.assign(
+            tf.where(is_current, tf.constant(-staleness, count.dtype), count + 1)
+        )
         with outside_xla():
             tf.debugging.assert_less(
                 skipped,
                 tf.constant(self._max_skipped_steps, tf.int64),
-                f"{self._max_skipped_steps} steps in a row were skipped: the gradient was not finite, at any loss scale. Look "
-                "for NaN and infinity in the data of all ranks, and in the loss; then try a lower learning rate. "
-                f"(LossScaleOptimizer, max_skipped_steps={self._max_skipped_steps})",
+                f"{self._max_skipped_steps} steps in a row were skipped: the gradient was not "
+                "finite, at any loss scale. Look for NaN and infinity in the data of all ranks, "
+                "and in the loss; then try a lower learning rate. (LossScaleOptimizer, "
+                f"max_skipped_steps={self._max_skipped_steps})",
             )
         return tf.zeros([])
 

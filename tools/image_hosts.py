@@ -1,10 +1,11 @@
-"""Trains on containers of an image as hosts, with the commands of docker/compose.yaml and docker/mpijob.yaml.
+"""Trains on containers of an image as hosts, with the commands of docker/compose.yaml and
+docker/mpijob.yaml.
 
     python tools/image_hosts.py localhost/tfdist
 
-Each container is in a network namespace of its own, with the name that Docker or Kubernetes would give it, and for the MPIJob with
-the hostfile and the variables that its operator sets. Needs root and buildah; says why and skips elsewhere. Ends with code 1 if
-training fails.
+Each container is in a network namespace of its own, with the name that Docker or Kubernetes would
+give it, and for the MPIJob with the hostfile and the variables that its operator sets. Needs root
+and buildah; says why and skips elsewhere. Ends with code 1 if training fails.
 """
 
 import contextlib
@@ -51,7 +52,17 @@ def train_by_compose(lab: Lab, image: str) -> None:
     with containers(lab, image, ["a", "b"]) as (a, b), b.serving(services["b"]["command"], a):
         check(a.run(services["a"]["command"]), "2 hosts x 1 process x 2 devices", "compose")
         print(a.run(["tfdist", "check", "-H", "a,b"]))
-        argv = ["tfdist", "run", "--launcher", "horovodrun", "-H", "a,b", "examples/mnist.py", "--epochs", "1"]
+        argv = [
+            "tfdist",
+            "run",
+            "--launcher",
+            "horovodrun",
+            "-H",
+            "a,b",
+            "examples/mnist.py",
+            "--epochs",
+            "1",
+        ]
         check(a.run(argv), "2 hosts x 1 process x 1 device", "horovodrun", accuracy=0.5)
 
 
@@ -59,8 +70,14 @@ def train_by_mpijob(lab: Lab, image: str) -> None:
     """Trains on two workers from a separate launcher, then elastically with the loss of one."""
     job = _load("mpijob.yaml")
     name, replicas = job["metadata"]["name"], job["spec"]["mpiReplicaSpecs"]
-    start, serve = (replicas[kind]["template"]["spec"]["containers"][0]["command"] for kind in ("Launcher", "Worker"))
-    workers = [f"{name}-worker-{number}.{name}.default.svc" for number in range(replicas["Worker"]["replicas"])]
+    start, serve = (
+        replicas[kind]["template"]["spec"]["containers"][0]["command"]
+        for kind in ("Launcher", "Worker")
+    )
+    workers = [
+        f"{name}-worker-{number}.{name}.default.svc"
+        for number in range(replicas["Worker"]["replicas"])
+    ]
     hostfile = "".join(f"{worker} slots={job['spec']['slotsPerWorker']}\n" for worker in workers)
     with containers(lab, image, [f"{name}-launcher", *workers]) as (launcher, first, second):
         launcher.write(HOSTFILE, hostfile)
@@ -68,8 +85,15 @@ def train_by_mpijob(lab: Lab, image: str) -> None:
             variables = ["env", *(f"{name}={value}" for name, value in OF_OPERATOR.items())]
             check(launcher.run([*variables, *start]), "2 hosts x 1 process x 1 device", "mpijob")
             # Here the operator names those that run, and one is lost in the second epoch.
-            launcher.write(DISCOVERY, "#!/bin/sh\n" + "".join(f"echo {worker}\n" for worker in workers), mode="555")
-            output = launcher.run([*variables, *elastic_command(), "--epochs", "4"], lambda line: "Epoch 2/" in line and lab.cut(2))
+            launcher.write(
+                DISCOVERY,
+                "#!/bin/sh\n" + "".join(f"echo {worker}\n" for worker in workers),
+                mode="555",
+            )
+            output = launcher.run(
+                [*variables, *elastic_command(), "--epochs", "4"],
+                lambda line: "Epoch 2/" in line and lab.cut(2),
+            )
             lab.reconnect(2)
             check(output, "2 hosts x 1 process x 1 device", "elastic mpijob", accuracy=0.9)
 
@@ -77,7 +101,9 @@ def train_by_mpijob(lab: Lab, image: str) -> None:
 def elastic_command() -> list[str]:
     """The launcher's command that the manifest has in a comment."""
     lines = (ROOT / "docker" / "mpijob.yaml").read_text().splitlines()
-    return yaml.safe_load(next(line.lstrip("# ") for line in lines if "--min-np" in line))["command"]
+    return yaml.safe_load(next(line.lstrip("# ") for line in lines if "--min-np" in line))[
+        "command"
+    ]
 
 
 def check(output: str, layout: str, name: str, accuracy: float = ACCURACY) -> None:
@@ -99,14 +125,23 @@ class Container:
 
     def __init__(self, lab: Lab, image: str, names: Sequence[str], index: int) -> None:
         self._lab, self.name, self._index = lab, names[index], index
-        addresses = [f"--add-host={name}:{lab.address(host)}" for name, host in zip(names, lab.hosts, strict=False)]
+        addresses = [
+            f"--add-host={name}:{lab.address(host)}"
+            for name, host in zip(names, lab.hosts, strict=False)
+        ]
         self.id = _output("buildah", "from", *addresses, image)
         _output("buildah", "config", "--hostname", self.name.partition(".")[0], self.id)
 
-    def run(self, argv: Sequence[str], watch: Callable[[str], object] = len, timeout_s: float = 400) -> str:
-        """Runs a command in the container and returns its output; `watch` is called with each line as it arrives."""
+    def run(
+        self, argv: Sequence[str], watch: Callable[[str], object] = len, timeout_s: float = 400
+    ) -> str:
+        """Runs a command in the container and returns its output; `watch` is called with each line
+        as it arrives.
+        """
         lines = []
-        with subprocess.Popen(self._command(argv), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        with subprocess.Popen(
+            self._command(argv), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        ) as process:
             timer = threading.Timer(timeout_s, process.kill)
             timer.start()
             for line in process.stdout:
@@ -123,7 +158,9 @@ class Container:
         """Runs sshd for the duration of the block, which starts once `client` can log in."""
         with subprocess.Popen(self._command(argv), stderr=subprocess.DEVNULL):
             try:
-                client.run(["sh", "-c", f"until ssh {self.name} true; do sleep 0.5; done"], timeout_s=60)
+                client.run(
+                    ["sh", "-c", f"until ssh {self.name} true; do sleep 0.5; done"], timeout_s=60
+                )
                 yield
             finally:
                 self._lab.end_processes()
@@ -136,7 +173,9 @@ class Container:
             _output("buildah", "copy", "--chmod", mode, self.id, file.name, path)
 
     def _command(self, argv: Sequence[str]) -> list[str]:
-        return self._lab.command(["buildah", "run", "--isolation", "chroot", self.id, "--", *argv], self._index)
+        return self._lab.command(
+            ["buildah", "run", "--isolation", "chroot", self.id, "--", *argv], self._index
+        )
 
 
 @contextlib.contextmanager
@@ -148,7 +187,15 @@ def containers(lab: Lab, image: str, names: Sequence[str]) -> Iterator[list[Cont
         made[0].run([shell, option, text.partition("; exec ")[0]])
         for each in made[1:]:
             _output(
-                "buildah", "copy", "--from", made[0].id, "--chown", "1000:1000", each.id, "/home/trainer/.ssh", "/home/trainer/.ssh"
+                "buildah",
+                "copy",
+                "--from",
+                made[0].id,
+                "--chown",
+                "1000:1000",
+                each.id,
+                "/home/trainer/.ssh",
+                "/home/trainer/.ssh",
             )
         yield made
     finally:

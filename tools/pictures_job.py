@@ -1,4 +1,6 @@
-"""The job that pictures.py runs: the quick start with a seed, a log of its steps, and fault injection."""
+"""The job that pictures.py runs: the quick start with a seed, a log of its steps, and fault
+injection.
+"""
 
 import argparse
 import os
@@ -21,13 +23,29 @@ def main():
     keras.utils.set_random_seed(0)
     x = np.random.default_rng(0).normal(size=(4096, 20)).astype("float32")
     y = (x[:, :10].sum(1) > x[:, 10:].sum(1)).astype("int32")
-    model = keras.Sequential([keras.Input((20,)), keras.layers.Dense(64, activation="relu"), keras.layers.Dense(2)])
-    model.compile(keras.optimizers.Adam(0.01), keras.losses.SparseCategoricalCrossentropy(from_logits=True), metrics=["accuracy"])
+    model = keras.Sequential(
+        [keras.Input((20,)), keras.layers.Dense(64, activation="relu"), keras.layers.Dense(2)]
+    )
+    model.compile(
+        keras.optimizers.Adam(0.01),
+        keras.losses.SparseCategoricalCrossentropy(from_logits=True),
+        metrics=["accuracy"],
+    )
     if options.fault == "alone" and strategy.is_chief:
         note_the_time()
         model.evaluate(x, y, verbose=0)
-    checkpoints = [CheckpointAndResume("checkpoints", every_steps=EVERY_STEPS)] if options.resume else []
-    model.fit(x, y, batch_size=64, epochs=3, validation_split=0.1, verbose=0, callbacks=[*checkpoints, Steps(options.fault)])
+    checkpoints = (
+        [CheckpointAndResume("checkpoints", every_steps=EVERY_STEPS)] if options.resume else []
+    )
+    model.fit(
+        x,
+        y,
+        batch_size=64,
+        epochs=3,
+        validation_split=0.1,
+        verbose=0,
+        callbacks=[*checkpoints, Steps(options.fault)],
+    )
     if strategy.is_chief:
         np.save("weights.npy", np.concatenate([weight.ravel() for weight in model.get_weights()]))
 
@@ -47,7 +65,10 @@ class Steps(keras.callbacks.Callback):
         self.fault = fault
 
     def on_train_batch_end(self, batch, logs=None):
-        step, rank = int(self.model.optimizer.iterations.numpy()), self.model.distribute_strategy.rank
+        step, rank = (
+            int(self.model.optimizer.iterations.numpy()),
+            self.model.distribute_strategy.rank,
+        )
         if rank == 0:
             with pathlib.Path("steps.txt").open("a") as file:
                 print(step, logs["loss"], file=file)

@@ -1,6 +1,8 @@
-"""Lets Ray Train's `TensorflowTrainer` train on two workers, and compares their weights with those of one plain process.
+"""Lets Ray Train's `TensorflowTrainer` train on two workers, and compares their weights with those
+of one plain process.
 
-Then it does so again, and one worker is killed: the other must report it soon, and Ray's restart resume from a checkpoint.
+Then it does so again, and one worker is killed: the other must report it soon, and Ray's restart
+resume from a checkpoint.
 
     pip install '.[tensorflow-cpu,ray]'
     python tools/ray_test.py
@@ -43,18 +45,29 @@ def main():
 
 
 def compare(folder):
-    """Trains in all ways, and raises an error if the ranks or their weights are not as they should be."""
+    """Trains in all ways, and raises an error if the ranks or their weights are not as they should
+    be.
+    """
     plain = fit()
-    for name, worker, failures in (("Ray Train", train, 0), ("after a worker was killed", train_and_die, 1)):
+    for name, worker, failures in (
+        ("Ray Train", train, 0),
+        ("after a worker was killed", train_and_die, 1),
+    ):
         here = folder / worker.__name__
         here.mkdir()
         train_by_ray(here, worker, failures)
         weights = {file.stem: np.load(file) for file in sorted(here.glob("*.npy"))}
         if list(weights) != [f"rank {rank} of {WORKERS}" for rank in range(WORKERS)]:
-            raise RuntimeError(f"There must be {WORKERS} workers, each with a rank of its own. Received: {list(weights)}.")
+            raise RuntimeError(
+                f"There must be {WORKERS} workers, each with a rank of its own. Received: "
+                f"{list(weights)}."
+            )
         first, second = weights.values()
         between, off = np.abs(first - second).max(), np.abs(first - plain).max()
-        result = f"{' and '.join(weights)}: weights differ by {between:.1e}, and by {off:.1e} from those of one process"
+        result = (
+            f"{' and '.join(weights)}: weights differ by {between:.1e}, and by {off:.1e} from "
+            "those of one process"
+        )
         if not (between <= TOLERANCE and off <= TOLERANCE):
             raise RuntimeError(f"Weights must be equal within {TOLERANCE}. Received: {result}.")
         print(f"{name}, {result}")
@@ -71,12 +84,17 @@ def train_by_ray(folder, worker, failures):
     from ray.train.tensorflow import TensorflowTrainer
 
     ray.init(num_cpus=WORKERS, include_dashboard=False, _temp_dir=str(folder.parent))
-    signal.signal(signal.SIGALRM, signal.default_int_handler)  # what hangs ends as by Ctrl+C, and Ray with it
+    # What hangs ends as by Ctrl+C, and Ray with it.
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
     signal.alarm(TIMEOUT_S)
     try:
-        run = RunConfig(storage_path=str(folder), failure_config=FailureConfig(max_failures=failures))
+        run = RunConfig(
+            storage_path=str(folder), failure_config=FailureConfig(max_failures=failures)
+        )
         scaling = ScalingConfig(num_workers=WORKERS)
-        TensorflowTrainer(worker, train_loop_config={"folder": folder}, scaling_config=scaling, run_config=run).fit()
+        TensorflowTrainer(
+            worker, train_loop_config={"folder": folder}, scaling_config=scaling, run_config=run
+        ).fit()
     finally:
         signal.alarm(0)
         end_ray()
@@ -131,9 +149,19 @@ def fit(callbacks=()):
 
     keras.utils.set_random_seed(0)
     x = np.random.default_rng(0).normal(size=(96, 4)).astype("float32")
-    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(8, activation="tanh"), keras.layers.Dense(1)])
+    model = keras.Sequential(
+        [keras.Input((4,)), keras.layers.Dense(8, activation="tanh"), keras.layers.Dense(1)]
+    )
     model.compile(keras.optimizers.Adam(0.01), "mse")
-    model.fit(x, x.sum(1, keepdims=True), batch_size=32, epochs=3, shuffle=False, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        x,
+        x.sum(1, keepdims=True),
+        batch_size=32,
+        epochs=3,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
+    )
     return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
 

@@ -1,11 +1,13 @@
-"""Trains the example on two Slurm nodes, and checks that a requeued job resumes after the loss of one.
+"""Trains the example on two Slurm nodes, and checks that a requeued job resumes after the loss of
+one.
 
     sudo apt-get install slurm-wlm
     sudo .venv/bin/python tools/slurm_test.py
 
-The nodes are test hosts on this machine, each with Slurm's daemon. `docker/slurm.sbatch` is submitted as a user does it, with two
-tasks a node, and must reach the accuracy of `make train`. Then a node is killed in the middle of a job, which Slurm starts again,
-and which must resume from a checkpoint. Ends with code 1, and shows what a job wrote, if anything is wrong; says why and skips
+The nodes are test hosts on this machine, each with Slurm's daemon. `docker/slurm.sbatch` is
+submitted as a user does it, with two tasks a node, and must reach the accuracy of `make train`.
+Then a node is killed in the middle of a job, which Slurm starts again, and which must resume from a
+checkpoint. Ends with code 1, and shows what a job wrote, if anything is wrong; says why and skips
 where there is no Slurm, or no test host can be made. About 5 minutes.
 """
 
@@ -63,19 +65,30 @@ print("trained to the end")
 
 def main() -> None:
     missing = [program for program in PROGRAMS if shutil.which(program) is None]
-    reason = why_not() or (f"{', '.join(missing)} not found: apt-get install slurm-wlm" if missing else None)
+    reason = why_not() or (
+        f"{', '.join(missing)} not found: apt-get install slurm-wlm" if missing else None
+    )
     if reason:
         print(f"slurm-test: skipped, since {reason}")
         return
     with Lab(2) as lab:
         cluster = Cluster(lab)
-        job = cluster.submit("--ntasks-per-node=2", "docker/slurm.sbatch", "examples/mnist.py", "--out", cluster.folder)
+        job = cluster.submit(
+            "--ntasks-per-node=2",
+            "docker/slurm.sbatch",
+            "examples/mnist.py",
+            "--out",
+            cluster.folder,
+        )
         log = cluster.wait(job)
         accuracy = float(re.findall(r"test accuracy: (\S+)", log)[0])
         print(f"slurm-test: 2 nodes x 2 tasks reach a test accuracy of {accuracy}", flush=True)
         if accuracy < ACCURACY:
             sys.exit(f"At least {ACCURACY} is wanted.")
-        print(f"slurm-test: `tfdist run` in a batch script says: {run_in_allocation(cluster)}", flush=True)
+        print(
+            f"slurm-test: `tfdist run` in a batch script says: {run_in_allocation(cluster)}",
+            flush=True,
+        )
         print(f"slurm-test: a node was killed, and the job said: {start_again(cluster)}")
 
 
@@ -109,24 +122,36 @@ class Cluster:
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self.folder = pathlib.Path(lab.environ()["TMPDIR"])
-        self._environ = {**os.environ, "SLURM_CONF": str(self.folder / "slurm.conf"), "TFDIST_ENVIRONMENT": sys.prefix}
+        self._environ = {
+            **os.environ,
+            "SLURM_CONF": str(self.folder / "slurm.conf"),
+            "TFDIST_ENVIRONMENT": sys.prefix,
+        }
         for name in ("state", *lab.hosts):
             (self.folder / name).mkdir()
         names = re.sub(r"0$", "[0-1]", lab.hosts[0])
-        (self.folder / "slurm.conf").write_text(CONFIGURATION.format(hosts=lab.hosts, folder=self.folder, names=names))
+        (self.folder / "slurm.conf").write_text(
+            CONFIGURATION.format(hosts=lab.hosts, folder=self.folder, names=names)
+        )
         # Else slurmd looks for what is mounted, which a network namespace does not show.
         (self.folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         key = self.folder / "munge.key"
         key.write_bytes(os.urandom(128))
         key.chmod(0o600)
-        files = {"key-file": key} | {f"{name}-file": self.folder / f"munge.{name}" for name in ("pid", "seed", "log")}
+        files = {"key-file": key} | {
+            f"{name}-file": self.folder / f"munge.{name}" for name in ("pid", "seed", "log")
+        }
         options = [f"--{name}={path}" for name, path in files.items()]
-        self._start(["munged", "--foreground", "--force", f"--socket={self.folder}/munge.socket", *options])
+        self._start(
+            ["munged", "--foreground", "--force", f"--socket={self.folder}/munge.socket", *options]
+        )
         self.until((self.folder / "munge.socket").exists)
         self._start(["slurmctld", "-D"])
         for node in range(2):
             self.start_node(node)
-        self.until(lambda: self._ask("sinfo", "--noheader", "--states=idle", "--format=%D").strip() == "2")
+        self.until(
+            lambda: self._ask("sinfo", "--noheader", "--states=idle", "--format=%D").strip() == "2"
+        )
 
     def start_node(self, node: int) -> None:
         """Starts the daemon of a node."""
@@ -134,18 +159,27 @@ class Cluster:
 
     def kill_node(self) -> None:
         """Ends all that runs on the second node, at once."""
-        pids = subprocess.run(["ip", "netns", "pids", self._lab.hosts[1]], capture_output=True, text=True, check=True).stdout
+        pids = subprocess.run(
+            ["ip", "netns", "pids", self._lab.hosts[1]], capture_output=True, text=True, check=True
+        ).stdout
         for pid in pids.split():
             os.kill(int(pid), signal.SIGKILL)
 
     def submit(self, *argv: object) -> str:
         """Submits a job; returns its number."""
-        return self._ask("sbatch", "--parsable", f"--output={self.folder}/%j.log", *map(str, argv)).strip()
+        return self._ask(
+            "sbatch", "--parsable", f"--output={self.folder}/%j.log", *map(str, argv)
+        ).strip()
 
     def wait(self, job: str) -> str:
         """Waits until a job is over; returns what it wrote."""
-        self.until(lambda: not re.search("JobState=(PENDING|RUNNING|COMPLETING|CONFIGURING)", self.about(job)))
-        log = (self.folder / f"{job}.log").read_text(errors="replace")  # srun cuts through progress bars
+        self.until(
+            lambda: (
+                not re.search("JobState=(PENDING|RUNNING|COMPLETING|CONFIGURING)", self.about(job))
+            )
+        )
+        # Srun cuts through progress bars.
+        log = (self.folder / f"{job}.log").read_text(errors="replace")
         if "JobState=COMPLETED" not in self.about(job):
             sys.exit(f"{log}\n{self.about(job)}")
         return log
@@ -163,10 +197,19 @@ class Cluster:
             time.sleep(0.5)
 
     def _start(self, argv: list[str], node: int = 0) -> None:
-        subprocess.Popen(self._lab.command(argv, node), env=self._environ, stderr=subprocess.DEVNULL)
+        subprocess.Popen(
+            self._lab.command(argv, node), env=self._environ, stderr=subprocess.DEVNULL
+        )
 
     def _ask(self, *argv: str) -> str:
-        done = subprocess.run(self._lab.command(argv), env=self._environ, capture_output=True, text=True, cwd=ROOT, check=False)
+        done = subprocess.run(
+            self._lab.command(argv),
+            env=self._environ,
+            capture_output=True,
+            text=True,
+            cwd=ROOT,
+            check=False,
+        )
         return done.stdout
 
 

@@ -1,4 +1,5 @@
-"""Lets Spark's `MirroredStrategyRunner` train on two slots, and compares their weights with those of one plain process.
+"""Lets Spark's `MirroredStrategyRunner` train on two slots, and compares their weights with those
+of one plain process.
 
     pip install '.[tensorflow-cpu,spark]'
     python tools/spark_test.py
@@ -23,7 +24,11 @@ def main():
     from pyspark.sql import SparkSession
     from spark_tensorflow_distributor import MirroredStrategyRunner
 
-    spark = SparkSession.builder.master(f"local[{SLOTS}]").config("spark.driver.host", "127.0.0.1").getOrCreate()
+    spark = (
+        SparkSession.builder.master(f"local[{SLOTS}]")
+        .config("spark.driver.host", "127.0.0.1")
+        .getOrCreate()
+    )
     try:
         runner = MirroredStrategyRunner(num_slots=SLOTS, use_gpu=False, use_custom_strategy=True)
         rank, size, weights = runner.run(train)
@@ -49,7 +54,9 @@ def fit():
 
     keras.utils.set_random_seed(0)
     x = np.random.default_rng(0).normal(size=(96, 4)).astype("float32")
-    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(8, activation="tanh"), keras.layers.Dense(1)])
+    model = keras.Sequential(
+        [keras.Input((4,)), keras.layers.Dense(8, activation="tanh"), keras.layers.Dense(1)]
+    )
     model.compile(keras.optimizers.Adam(0.01), "mse")
     model.fit(x, x.sum(1, keepdims=True), batch_size=32, epochs=3, shuffle=False, verbose=0)
     return np.concatenate([weight.ravel() for weight in model.get_weights()])

@@ -47,15 +47,22 @@ class CustomStep(keras.Model):
         x, y = data
         with tf.GradientTape() as tape:
             loss = self.compute_loss(y=y, y_pred=self(x, training=True))
-        self.optimizer.apply(tape.gradient(loss, self.trainable_variables), self.trainable_variables)
+        self.optimizer.apply(
+            tape.gradient(loss, self.trainable_variables), self.trainable_variables
+        )
         self.metrics[0].update_state(loss)
         return {"loss": self.metrics[0].result()}
 
 
 def fit(model: keras.Model, name: str, turns: Turns, rank: int = 0, size: int = 1) -> None:
     """The first epoch is a `fit` of its own: callbacks for each step would slow down the others."""
-    data, options = samples(name, rank, size), {"batch_size": BATCHES[name] // size, "shuffle": False, "verbose": 0}
-    first = keras.callbacks.LambdaCallback(on_batch_end=lambda step, logs: step or turns.report(logs["loss"]))
+    data, options = (
+        samples(name, rank, size),
+        {"batch_size": BATCHES[name] // size, "shuffle": False, "verbose": 0},
+    )
+    first = keras.callbacks.LambdaCallback(
+        on_batch_end=lambda step, logs: step or turns.report(logs["loss"])
+    )
     model.fit(*data, callbacks=[first], **options)
 
     class Timed(keras.callbacks.Callback):
@@ -69,11 +76,19 @@ def fit(model: keras.Model, name: str, turns: Turns, rank: int = 0, size: int = 
 
 
 def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
-    """The least that data parallelism needs: gradients, one all-reduce of one array, the update. It checks nothing."""
+    """The least that data parallelism needs: gradients, one all-reduce of one array, the update.
+
+    It checks nothing.
+    """
     import tensorflow as tf
     from mpi4py import MPI
 
-    comm, model, optimizer, loss_of = MPI.COMM_WORLD, build(name), keras.optimizers.Adam(RATE), loss_function()
+    comm, model, optimizer, loss_of = (
+        MPI.COMM_WORLD,
+        build(name),
+        keras.optimizers.Adam(RATE),
+        loss_function(),
+    )
     variables = model.trainable_variables
     optimizer.build(variables)
     sizes = [1, *(math.prod(variable.shape) for variable in variables)]
@@ -82,20 +97,37 @@ def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
     def gradients(x, y):
         with tf.GradientTape() as tape:
             loss = loss_of(y, model(x, training=True)) / comm.size
-        return tf.concat([tf.reshape(each, [-1]) for each in (loss, *tape.gradient(loss, variables))], 0)
+        return tf.concat(
+            [tf.reshape(each, [-1]) for each in (loss, *tape.gradient(loss, variables))], 0
+        )
 
     @tf.function(jit_compile=jit_compile)
     def apply(total):
         loss, *parts = tf.split(total, sizes)
-        optimizer.apply([tf.reshape(part, each.shape) for part, each in zip(parts, variables, strict=True)], variables)
+        optimizer.apply(
+            [tf.reshape(part, each.shape) for part, each in zip(parts, variables, strict=True)],
+            variables,
+        )
         return loss[0]
 
     def all_reduce(array):
         comm.Allreduce(array, total := np.empty_like(array))
         return total
 
-    step = tf.function(lambda x, y: apply(tf.reshape(tf.numpy_function(all_reduce, [gradients(x, y)], tf.float32), [sum(sizes)])))
-    turns.run(step, list(zip(*(np.split(each, STEPS[name]) for each in samples(name, comm.rank, comm.size)), strict=True)))
+    step = tf.function(
+        lambda x, y: apply(
+            tf.reshape(tf.numpy_function(all_reduce, [gradients(x, y)], tf.float32), [sum(sizes)])
+        )
+    )
+    turns.run(
+        step,
+        list(
+            zip(
+                *(np.split(each, STEPS[name]) for each in samples(name, comm.rank, comm.size)),
+                strict=True,
+            )
+        ),
+    )
 
 
 def main(side: str, folder: str, epochs: str, *models: str) -> None:
@@ -116,9 +148,12 @@ def main(side: str, folder: str, epochs: str, *models: str) -> None:
         turns.wait()
         if side.startswith("by-hand"):
             by_hand(name, turns, jit_compile=jit_compile)
-        elif side == "horovod":  # every rank starts from the same seed; its all-reduce cannot be compiled on CPUs
+        # Every rank starts from the same seed; its all-reduce cannot be compiled on CPUs.
+        elif side == "horovod":
             model = build(name)
-            model.compile(hvd.DistributedOptimizer(keras.optimizers.legacy.Adam(RATE)), loss_function())
+            model.compile(
+                hvd.DistributedOptimizer(keras.optimizers.legacy.Adam(RATE)), loss_function()
+            )
             fit(model, name, turns, hvd.rank(), hvd.size())
         else:
             model = build(name, CustomStep if side.endswith("custom") else keras.Model)

@@ -1,4 +1,6 @@
-"""The same models under PyTorch's DistributedDataParallel: `torch_side.py ddp FOLDER EPOCHS MODEL...`."""
+"""The same models under PyTorch's DistributedDataParallel:
+`torch_side.py ddp FOLDER EPOCHS MODEL...`.
+"""
 
 import os
 import sys
@@ -25,15 +27,24 @@ class CausalAttention(nn.MultiheadAttention):
 
 def build(name: str) -> nn.Module:
     if name == "mlp":
-        return nn.Sequential(*(Residual(nn.LayerNorm(128), nn.Linear(128, 128), nn.GELU()) for _ in range(12)), nn.Linear(128, 32))
+        return nn.Sequential(
+            *(Residual(nn.LayerNorm(128), nn.Linear(128, 128), nn.GELU()) for _ in range(12)),
+            nn.Linear(128, 32),
+        )
     if name == "transformer":
         blocks = []
         for _ in range(4):
             blocks.append(Residual(nn.LayerNorm(192), CausalAttention(192, 4, batch_first=True)))
-            blocks.append(Residual(nn.LayerNorm(192), nn.Linear(192, 768), nn.GELU(), nn.Linear(768, 192)))
+            blocks.append(
+                Residual(nn.LayerNorm(192), nn.Linear(192, 768), nn.GELU(), nn.Linear(768, 192))
+            )
         return nn.Sequential(nn.Embedding(1000, 192), *blocks, nn.Linear(192, 1000))
-    blocks = [Residual(nn.GroupNorm(4, 32), nn.Conv2d(32, 32, 3, padding=1), nn.ReLU()) for _ in range(8)]
-    return nn.Sequential(nn.Conv2d(3, 32, 3, 2, 1), *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, 10))
+    blocks = [
+        Residual(nn.GroupNorm(4, 32), nn.Conv2d(32, 32, 3, padding=1), nn.ReLU()) for _ in range(8)
+    ]
+    return nn.Sequential(
+        nn.Conv2d(3, 32, 3, 2, 1), *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, 10)
+    )
 
 
 def train(name: str, turns: Turns, size: int) -> None:
@@ -54,8 +65,11 @@ def train(name: str, turns: Turns, size: int) -> None:
 
 def main(side: str, folder: str, epochs: str, *models: str) -> None:
     turns, size = Turns(folder, int(epochs)), int(os.environ["OMPI_COMM_WORLD_SIZE"])
-    torch.distributed.init_process_group("gloo", init_method=os.environ["STORE"], rank=turns.rank, world_size=size)
-    torch.distributed.barrier()  # rank 0 serves the store, and must not stop before the other has connected
+    torch.distributed.init_process_group(
+        "gloo", init_method=os.environ["STORE"], rank=turns.rank, world_size=size
+    )
+    # Rank 0 serves the store, and must not stop before the other has connected.
+    torch.distributed.barrier()
     for name in models:
         turns.wait()
         train(name, turns, size)

@@ -23,11 +23,16 @@ def samples(model: str, rank: int = 0, size: int = 1) -> tuple[np.ndarray, np.nd
     else:
         x = rng.standard_normal((count, 128) if model == "mlp" else (count, 32, 32, 3), np.float32)
         y = rng.integers(0, 32 if model == "mlp" else 10, count, np.int32)
-    return tuple(each.reshape(STEPS[model], size, -1, *each.shape[1:])[:, rank].reshape(-1, *each.shape[1:]) for each in (x, y))
+    return tuple(
+        each.reshape(STEPS[model], size, -1, *each.shape[1:])[:, rank].reshape(-1, *each.shape[1:])
+        for each in (x, y)
+    )
 
 
 class Turns:
-    """Stops this process between its epochs, so that it takes no time from the side that is running."""
+    """Stops this process between its epochs, so that it takes no time from the side that is
+    running.
+    """
 
     def __init__(self, folder: str, epochs: int) -> None:
         self.rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
@@ -47,7 +52,9 @@ class Turns:
                 file.write(json.dumps([time.perf_counter() - self._start_s, float(loss)]) + "\n")
 
     def run(self, step, batches) -> None:
-        """A training loop that begins in a turn: reports its first step, and each epoch after the first."""
+        """A training loop that begins in a turn: reports its first step, and each epoch after the
+        first.
+        """
         self.report(step(*batches[0]))
         for batch in batches[1:]:
             step(*batch)

@@ -26,8 +26,15 @@ class ControlCallback(keras.callbacks.Callback):
     def get_config(self) -> dict[str, object]:
         """The constructor arguments that are stored as `name` or `_name`; ranks compare them."""
         attributes = vars(self)
-        names = {name: name if name in attributes else f"_{name}" for name in inspect.signature(type(self)).parameters}
-        return {name: attributes[attribute] for name, attribute in names.items() if attribute in attributes}
+        names = {
+            name: name if name in attributes else f"_{name}"
+            for name in inspect.signature(type(self)).parameters
+        }
+        return {
+            name: attributes[attribute]
+            for name, attribute in names.items()
+            if attribute in attributes
+        }
 
     def get_state(self) -> dict[str, object]:
         """The state to save in a checkpoint."""
@@ -37,11 +44,15 @@ class ControlCallback(keras.callbacks.Callback):
         """Restores the result of `get_state`."""
 
     def place_of_update(self, batch: int) -> float:
-        """The training position of the next update in epochs: that of the first batch that it accumulates."""
+        """The training position of the next update in epochs: that of the first batch that it
+        accumulates.
+        """
         steps = self.params.get("steps")
         if not steps:
             raise UnsupportedError(
-                "This callback needs the number of steps per epoch, which is unknown: pass `fit(steps_per_epoch=...)`.", steps=steps
+                "This callback needs the number of steps per epoch, which is unknown: pass "
+                "`fit(steps_per_epoch=...)`.",
+                steps=steps,
             )
         accumulated, _ = batches_of_update(self.model.optimizer)
         return max(0.0, self._epoch + (batch - accumulated) / steps)

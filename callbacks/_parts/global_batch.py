@@ -20,10 +20,14 @@ def step_batch_size() -> int | None:
     return static_batch_size(data.x) if isinstance(data.x, tf.data.Dataset) else data.batch_size
 
 
-def split_batch(samples: int, mode: str, first: tuple[int, int], max_step_size: int | None) -> tuple[int, int]:
-    """Splits the samples of an update into a batch size per step and a number of accumulation steps, rounding down.
+def split_batch(
+    samples: int, mode: str, first: tuple[int, int], max_step_size: int | None
+) -> tuple[int, int]:
+    """Splits the samples of an update into a batch size per step and a number of accumulation
+    steps, rounding down.
 
-    `first` is the initial pair. With "data", the batch of a step grows as far as allowed; with "accumulate" it stays.
+    `first` is the initial pair. With "data", the batch of a step grows as far as allowed; with
+    "accumulate" it stays.
 
     Example:
         >>> split_batch(96, "data", (32, 1), None), split_batch(96, "data", (32, 1), 40)
@@ -42,7 +46,9 @@ def split_batch(samples: int, mode: str, first: tuple[int, int], max_step_size: 
 class BatchControl:
     """Changes the batch size of the running `fit` according to `split_batch`."""
 
-    def __init__(self, optimizer: keras.optimizers.Optimizer, mode: str, max_step_size: int | None) -> None:
+    def __init__(
+        self, optimizer: keras.optimizers.Optimizer, mode: str, max_step_size: int | None
+    ) -> None:
         self._mode, self._max_step_size = mode, max_step_size
         data = fit_data()
         self._dataset = data.x
@@ -50,20 +56,29 @@ class BatchControl:
         self._accumulation = accumulating(optimizer)
         if mode == "data" and (self._ramp is None or data.has_steps):
             raise UnsupportedError(
-                "To increase the batch size, pass `fit` a dataset from tfdist.data.rampable and omit `steps_per_epoch`, so that "
+                "To increase the batch size, pass `fit` a dataset from tfdist.data.rampable and "
+                "omit `steps_per_epoch`, so that "
                 'the size changes between epochs; or use mode="accumulate".',
                 x=type(data.x).__name__,
                 has_steps_per_epoch=data.has_steps,
             )
         if self._accumulation is None and (mode == "accumulate" or max_step_size is not None):
             raise UnsupportedError(
-                "To vary the number of accumulated batches, use tfdist.optimizers.GradientAccumulation(optimizer, 1).",
+                "To vary the number of accumulated batches, use "
+                "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
                 optimizer=type(optimizer).__name__,
             )
         first = self._ramp.first if self._ramp is not None else step_batch_size()
         if first is None:
-            raise UnsupportedError("The batch size of this dataset is unknown: use tfdist.data.rampable.", batch_size=None)
-        steps = self._accumulation.first_steps if self._accumulation is not None else batches_of_update(optimizer)[1]
+            raise UnsupportedError(
+                "The batch size of this dataset is unknown: use tfdist.data.rampable.",
+                batch_size=None,
+            )
+        steps = (
+            self._accumulation.first_steps
+            if self._accumulation is not None
+            else batches_of_update(optimizer)[1]
+        )
         self._first = first, steps
         self.first_samples = self.samples = first * steps
 

@@ -25,11 +25,21 @@ class Plateau:
 
     def is_reached(self, logs: dict[str, float]) -> bool:
         """Whether the patience runs out with this epoch; the count then restarts."""
-        if self.monitor not in logs and self.monitor.startswith("val_") and not is_validated_each_epoch():
+        if (
+            self.monitor not in logs
+            and self.monitor.startswith("val_")
+            and not is_validated_each_epoch()
+        ):
             return False
         if self.monitor not in logs:
-            raise InvalidArgumentError(f"`monitor` must be a key of the logs: {sorted(logs)}.", monitor=self.monitor)
-        value, best, waited = float(logs[self.monitor]), self.state["best"], self.state["waited"] + 1
+            raise InvalidArgumentError(
+                f"`monitor` must be a key of the logs: {sorted(logs)}.", monitor=self.monitor
+            )
+        value, best, waited = (
+            float(logs[self.monitor]),
+            self.state["best"],
+            self.state["waited"] + 1,
+        )
         if value < best - _MIN_DELTA:
             best, waited = value, 0
         is_over = waited >= self.patience

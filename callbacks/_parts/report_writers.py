@@ -33,7 +33,9 @@ _COLUMNS = 3
 _TIMES = ("compute_s", "input_s", "wait_s", "wire_s")
 
 
-def write_scalars(writer: tf.summary.SummaryWriter, step: int, numbers: Mapping[str, float]) -> None:
+def write_scalars(
+    writer: tf.summary.SummaryWriter, step: int, numbers: Mapping[str, float]
+) -> None:
     """Writes TensorBoard scalars without the `tensorboard` package."""
     plugin = tf.compat.v1.SummaryMetadata.PluginData(plugin_name="scalars")
     metadata = tf.compat.v1.SummaryMetadata(plugin_data=plugin)
@@ -44,7 +46,8 @@ def write_scalars(writer: tf.summary.SummaryWriter, step: int, numbers: Mapping[
 
 
 def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
-    """Groups series into plots: a metric with its validation metric, and the parts of the step time.
+    """Groups series into plots: a metric with its validation metric, and the parts of the step
+    time.
 
     Example:
         >>> panels_of(["loss", "batch_size", "wait_s", "val_loss", "compute_s"])
@@ -57,7 +60,9 @@ def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
     return list(panels.items())
 
 
-def draw(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]]) -> None:
+def draw(
+    path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]]
+) -> None:
     """Plots each column over the epochs, in one PNG file."""
     from matplotlib.figure import Figure
 
@@ -68,7 +73,12 @@ def draw(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping
     for index, (panel, names) in enumerate(panels):
         axes = figure.add_subplot(rows, _COLUMNS, index + 1)
         for name in names:
-            axes.plot(epochs, columns[name], label=_literal(name), marker="." if len(epochs) < 20 else None)
+            axes.plot(
+                epochs,
+                columns[name],
+                label=_literal(name),
+                marker="." if len(epochs) < 20 else None,
+            )
         axes.set(title=_literal(panel), xlabel="epoch")
         if len(names) > 1:
             axes.legend()
@@ -80,16 +90,31 @@ def _literal(text: str) -> str:
     return text.replace("$", r"\$")
 
 
-def write_page(path: pathlib.Path, title: str, epochs: Sequence[int], columns: Mapping[str, Sequence[float]], remark: str) -> None:
-    """Writes one HTML file with a remark, the PNG file of the same name from `draw`, and a table of the values."""
+def write_page(
+    path: pathlib.Path,
+    title: str,
+    epochs: Sequence[int],
+    columns: Mapping[str, Sequence[float]],
+    remark: str,
+) -> None:
+    """Writes one HTML file with a remark, the PNG file of the same name from `draw`, and a table of
+    the values.
+    """
     heads = "".join(f"<th>{html.escape(name)}</th>" for name in ["epoch", *columns])
     rows = [
-        "<tr>" + "".join(f"<td>{cell}</td>" for cell in [epoch, *(f"{values[row]:.6g}" for values in columns.values())]) + "</tr>"
+        "<tr>"
+        + "".join(
+            f"<td>{cell}</td>"
+            for cell in [epoch, *(f"{values[row]:.6g}" for values in columns.values())]
+        )
+        + "</tr>"
         for row, epoch in enumerate(epochs)
     ]
     image = base64.b64encode(path.with_suffix(".png").read_bytes()).decode()
     texts = {"title": html.escape(title), "remark": html.escape(remark)}
-    path.write_text(_PAGE.format(**texts, image=image, heads=heads, rows="\n".join(rows)), encoding="utf-8")
+    path.write_text(
+        _PAGE.format(**texts, image=image, heads=heads, rows="\n".join(rows)), encoding="utf-8"
+    )
 
 
 class Endpoint:
@@ -99,13 +124,17 @@ class Endpoint:
         try:
             import prometheus_client
         except ImportError as error:
-            raise MissingPackageError("`port` needs the Prometheus client: pip install 'tfdist[prometheus]'.") from error
+            raise MissingPackageError(
+                "`port` needs the Prometheus client: pip install 'tfdist[prometheus]'."
+            ) from error
         if port in _open:
             _open[port].close()
         self._port, self._registry = port, prometheus_client.CollectorRegistry()
         self._gauge = prometheus_client.Gauge
         self._gauges: dict[str, prometheus_client.Gauge] = {}
-        self._server, self._thread = prometheus_client.start_http_server(port, registry=self._registry)
+        self._server, self._thread = prometheus_client.start_http_server(
+            port, registry=self._registry
+        )
         _open[port] = self
 
     def write(self, numbers: Mapping[str, float], rank: str = "") -> None:
@@ -113,7 +142,9 @@ class Endpoint:
         for name, number in numbers.items():
             metric = name_metric(name, of_rank=bool(rank))
             if metric not in self._gauges:
-                self._gauges[metric] = self._gauge(metric, name, ["rank"] if rank else [], registry=self._registry)
+                self._gauges[metric] = self._gauge(
+                    metric, name, ["rank"] if rank else [], registry=self._registry
+                )
             gauge = self._gauges[metric]
             (gauge.labels(rank) if rank else gauge).set(number)
 
@@ -125,7 +156,8 @@ class Endpoint:
         self._thread.join()
 
 
-_open: dict[int, Endpoint] = {}  # by port, which is process-wide: an interrupted `fit` leaves its server running
+# By port, which is process-wide: an interrupted `fit` leaves its server running.
+_open: dict[int, Endpoint] = {}
 
 
 def name_metric(name: str, *, of_rank: bool = False) -> str:

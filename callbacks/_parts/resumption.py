@@ -28,29 +28,44 @@ from tfdist.state.training_state import build_optimizers, load_variable, trainin
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
-# The model that last finished in each folder; process-wide, to notice two callbacks that share a folder by mistake.
+# The model that last finished in each folder; process-wide, to notice two callbacks that share a
+# folder by mistake.
 _trained: dict[str, Callable[[], object]] = {}
 
 
 class Resumption:
-    """Loads a checkpoint in `on_train_begin`, and undoes what Keras and the callbacks repeat until the first step.
+    """Loads a checkpoint in `on_train_begin`, and undoes what Keras and the callbacks repeat until
+    the first step.
 
-    Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step replays that, and undoes it.
+    Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step
+    replays that, and undoes it.
     """
 
-    def __init__(self, model: keras.Model, checkpoint: Checkpoint, epochs: int, shuffles: ShuffleState) -> None:
+    def __init__(
+        self, model: keras.Model, checkpoint: Checkpoint, epochs: int, shuffles: ShuffleState
+    ) -> None:
         self._shuffles, self._counts = shuffles, checkpoint.about.get("shuffles", {})
-        self._model, self._about, self._runner = model, checkpoint.about, runner_of(model.distribute_strategy)
+        self._model, self._about, self._runner = (
+            model,
+            checkpoint.about,
+            runner_of(model.distribute_strategy),
+        )
         self.position, self._epochs = TrainingPosition(**self._about["place"]), epochs
         self._start = TrainingPosition(**(self._about.get("replay") or self._about["place"]))
-        self._is_stopped = bool(self._about.get("stopped")) and bool(callbacks_of(keras.callbacks.EarlyStopping))
+        self._is_stopped = bool(self._about.get("stopped")) and bool(
+            callbacks_of(keras.callbacks.EarlyStopping)
+        )
         self._is_over = self._is_stopped or self.position.epoch >= self._epochs
         build_optimizers(model, checkpoint)
         self._runner.updater.release(model.optimizer)
         self._state = self._runner.state.load_state_dict(model, checkpoint)
-        for number, weight in enumerate(model.weights if self._is_over and "last0" in checkpoint.shapes else ()):
+        for number, weight in enumerate(
+            model.weights if self._is_over and "last0" in checkpoint.shapes else ()
+        ):
             load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
-        self._values = self._runner.state.snapshot(training_variables(model)) if self.position.step else []
+        self._values = (
+            self._runner.state.snapshot(training_variables(model)) if self.position.step else []
+        )
         if getattr(self._runner.sync, "repeats_round", False):
             self.position = self._start = self.position._replace(step=0, read=0)
         running_fit().epochs.resume_at(model, self._start)
@@ -59,27 +74,42 @@ class Resumption:
             running_fit().epochs.start_at(model, self._epochs)
         for logger in callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would overwrite its file
-        # Once now, since the batch size is read before the first epoch; again then, since `on_train_begin` resets other callbacks.
+        # Once now, since the batch size is read before the first epoch; again then, since
+        # `on_train_begin` resets other callbacks.
         self.restore_callbacks()
 
     def report(self, directory: str, name: str, script: dict[str, object]) -> None:
         """Logs where training resumes, and which settings of the script have changed."""
         if self._runner.group.rank:
             return
-        if self._is_over and _trained.get(os.path.realpath(directory), lambda: self._model)() is not self._model:
+        if (
+            self._is_over
+            and _trained.get(os.path.realpath(directory), lambda: self._model)() is not self._model
+        ):
             _log.warning(
-                "This model is not trained: it loads the weights of another model that this process trained in %s. Use a "
-                "separate directory for each `fit`.", directory,
+                "This model is not trained: it loads the weights of another model that this "
+                "process trained in %s. Use a separate directory for each `fit`.", directory,
             )  # fmt: skip
         changed = changes(self._about.get("script", script), script)
-        notice(_log, "%s", describe_resume(self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped))
+        notice(
+            _log,
+            "%s",
+            describe_resume(
+                self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
+            ),
+        )
 
     def restore_callbacks(self) -> None:
-        callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))  # a callback may change what it gets
+        # A callback may change what it gets.
+        callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
-            names = itertools.takewhile(self._state.__contains__, (f"best{number}.{index}" for index in itertools.count()))
+            names = itertools.takewhile(
+                self._state.__contains__, (f"best{number}.{index}" for index in itertools.count())
+            )
             if stopping.restore_best_weights:
-                stopping.best_weights = [self._state[name] for name in names] or stopping.best_weights
+                stopping.best_weights = [
+                    self._state[name] for name in names
+                ] or stopping.best_weights
 
     def before_first_epoch(self) -> None:
         """Called after all `on_train_begin`."""
@@ -94,7 +124,8 @@ class Resumption:
             self._shuffles.restore_step(self._counts if self.position.step else {})
             self._values = []  # the step would copy each variable whose value is held
         else:
-            self._state = copy.deepcopy(self._state)  # the step may change what the features have got
+            # The step may change what the features have got.
+            self._state = copy.deepcopy(self._state)
 
     def after_first_step(self, logs: dict[str, float] | None) -> None:
         if self.position.step and not KERAS_3:  # which creates its metrics in the first step
@@ -109,7 +140,8 @@ class Resumption:
             self._shuffles.restore_step(self._counts)
 
     def _restore(self, *, has_metrics: bool) -> None:
-        self._runner.weights.reshard(training_variables(self._model))  # or what a callback has assigned would replace the shards
+        # Or what a callback has assigned would replace the shards.
+        self._runner.weights.reshard(training_variables(self._model))
         with restoring(self._model):
             self._runner.state.restore(self._values)
         self._runner.state.load_features(self._model, self._state)
@@ -125,7 +157,13 @@ def best_weights(group: ProcessGroup) -> dict[str, Shard]:
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping))
         for index, weight in enumerate(stopping.best_weights or ())
     }
-    return found if (group.all_gather_stacked(np.array([len(found)]), "save the best weights") == len(found)).all() else {}
+    return (
+        found
+        if (
+            group.all_gather_stacked(np.array([len(found)]), "save the best weights") == len(found)
+        ).all()
+        else {}
+    )
 
 
 def record_trained(directory: str, model: keras.Model) -> None:
@@ -138,7 +176,13 @@ def callbacks_of(kind: type) -> list[keras.callbacks.Callback]:
     return [each for each in fit_callbacks() if isinstance(each, kind)]
 
 
-def describe_resume(position: TrainingPosition, epochs: int, file: str, changed: Sequence[str], is_stopped: bool = False) -> str:
+def describe_resume(
+    position: TrainingPosition,
+    epochs: int,
+    file: str,
+    changed: Sequence[str],
+    is_stopped: bool = False,
+) -> str:
     """The log line of a resumed run: its position, its file, and the settings that have changed.
 
     Example:
@@ -146,7 +190,10 @@ def describe_resume(position: TrainingPosition, epochs: int, file: str, changed:
         '3 of 3 epochs are done, according to epoch-3.tfdist. Raise `epochs` to continue, or use another directory to start over.'
     """
     if is_stopped:
-        line = f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, according to {file}. "
+        line = (
+            f"EarlyStopping had ended training after {position.epoch} of {epochs} epochs, "
+            f"according to {file}. "
+        )
         line += "To continue, remove that callback; to start over, use another directory."
     elif position.epoch >= epochs:
         line = f"{position.epoch} of {epochs} epochs are done, according to {file}. "

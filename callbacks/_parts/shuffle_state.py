@@ -16,12 +16,14 @@ from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.datasets.resources import original_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
-_LAZY = ("ShuffleDataset", "RepeatDataset", "ConcatenateDataset", "CacheDataset")  # reading them creates iterators, or saves some
+# Reading them creates iterators, or saves some.
+_LAZY = ("ShuffleDataset", "RepeatDataset", "ConcatenateDataset", "CacheDataset")
 Counts: TypeAlias = dict[str, list[int]]
 
 
 class ShuffleState:
-    """Counts the iterators over each shuffle since `fit` began, and on resuming creates those that `fast_forward` has not.
+    """Counts the iterators over each shuffle since `fit` began, and on resuming creates those that
+    `fast_forward` has not.
 
     ```
     "iterator"   before the training iterator was created, if it continues from an earlier epoch
@@ -41,20 +43,40 @@ class ShuffleState:
         datasets, self._interleaves, self._has_clients, is_own = [], False, False, False
         if isinstance(data, RankDataset):
             # Distributing per-rank data would communicate.
-            validation = None if is_per_rank(call.arguments.get("validation_data")) else validation_data(data, call)
-            self._interleaves, self._has_clients = interleaves(data, validation, call), bool(data._source.client_datasets)
+            validation = (
+                None
+                if is_per_rank(call.arguments.get("validation_data"))
+                else validation_data(data, call)
+            )
+            self._interleaves, self._has_clients = (
+                interleaves(data, validation, call),
+                bool(data._source.client_datasets),
+            )
             datasets = [*(data._source.client_datasets or [data._source.undecoded])]
             is_own = data.is_per_rank and data._strategy.size > 1
         own = datasets[:] if is_own else []  # the counts are rank 0's
         datasets += [validation._source.undecoded] if datasets and validation is not None else []
         # By seed, since the order within a sharded pipeline depends on the number of ranks.
-        self._shuffles = [each for dataset in datasets for each in sorted(reshuffles_of(dataset), key=_seeds)]
-        lazy = [each for dataset in datasets for each in sources(dataset) if type(original_of(each)).__name__.endswith(_LAZY)]
-        self._inexact = {each for dataset in [*own, *(each._inputs()[-1] for each in lazy)] for each in reshuffles_of(dataset)}
+        self._shuffles = [
+            each for dataset in datasets for each in sorted(reshuffles_of(dataset), key=_seeds)
+        ]
+        lazy = [
+            each
+            for dataset in datasets
+            for each in sources(dataset)
+            if type(original_of(each)).__name__.endswith(_LAZY)
+        ]
+        self._inexact = {
+            each
+            for dataset in [*own, *(each._inputs()[-1] for each in lazy)]
+            for each in reshuffles_of(dataset)
+        }
 
     def _counts(self, earlier: dict[int, int] | None = None) -> list[int]:
         pairs = zip(self._shuffles, self._initial, strict=False)
-        return [(earlier or {}).get(id(each), times_shuffled(each)) - initial for each, initial in pairs]
+        return [
+            (earlier or {}).get(id(each), times_shuffled(each)) - initial for each, initial in pairs
+        ]
 
     def record(self, epoch: int) -> None:
         """Notes the state before an epoch, when all callbacks have finished the previous one."""
@@ -67,7 +89,9 @@ class ShuffleState:
         return {**self._recorded, "step": self._counts()} if epoch == self._epoch else {}
 
     def on_fast_forward(self) -> None:
-        """Notes the state after `fast_forward`, before which Keras 2 may have got another dataset."""
+        """Notes the state after `fast_forward`, before which Keras 2 may have got another
+        dataset.
+        """
         self._find_shuffles()
         self._recorded = {"replayed": self._counts()}
 
@@ -75,7 +99,9 @@ class ShuffleState:
         """Restores what `record` has noted; called after all `on_train_begin`."""
         counts = zip(self._shuffles, self._recorded["replayed"], self._counts(), strict=False)
         # A callback had iterated before the passes that are now replayed, and perhaps cached.
-        is_late = any(0 < replayed < now and each in self._inexact for each, replayed, now in counts)
+        is_late = any(
+            0 < replayed < now and each in self._inexact for each, replayed, now in counts
+        )
         if is_late or (self._interleaves and not saved):  # earlier releases saved no counts
             self._warn()
         if "iterator" in saved:
@@ -85,21 +111,26 @@ class ShuffleState:
 
     def restore_step(self, saved: Counts) -> None:
         """Restores the state at a save within an epoch."""
-        if self._advance(saved.get("step", [])) and self._has_clients:  # whose passes begin at any step
+        # Whose passes begin at any step.
+        if self._advance(saved.get("step", [])) and self._has_clients:
             self._warn()
 
     def _advance(self, counts: list[int]) -> bool:
         """Creates iterators until there have been that many; returns whether any count differed."""
-        if not len(counts) == len(self._shuffles) == len(self._initial):  # the script has other data now
+        # The script has other data now.
+        if not len(counts) == len(self._shuffles) == len(self._initial):
             return False
         missing = {
-            each: count - now for each, count, now in zip(self._shuffles, counts, self._counts(), strict=True) if count != now
+            each: count - now
+            for each, count, now in zip(self._shuffles, counts, self._counts(), strict=True)
+            if count != now
         }
         if any(number < 0 or each in self._inexact for each, number in missing.items()):
             self._warn()
         targets = {each: times_shuffled(each) + number for each, number in missing.items()}
         with tf.device("CPU:0"):
-            for each in sorted(targets, key=lambda each: -len(sources(each))):  # an iterator counts for all shuffles upstream
+            # An iterator counts for all shuffles upstream.
+            for each in sorted(targets, key=lambda each: -len(sources(each))):
                 for _ in range(targets[each] - times_shuffled(each)):
                     iter(each)
         return bool(missing)
@@ -108,7 +139,8 @@ class ShuffleState:
         if not self._has_warned and self._call.model.distribute_strategy.is_chief:
             shared = "validation shares a shuffle with the training data under `steps_per_epoch`"
             _log.warning(
-                "The shuffle order may differ from that of an uninterrupted run, since %s. Give it a dataset of its own.",
+                "The shuffle order may differ from that of an uninterrupted run, since %s. Give "
+                "it a dataset of its own.",
                 shared if self._interleaves else "a callback also iterates the data of `fit`",
             )
         self._has_warned = True

@@ -10,7 +10,10 @@ from tfdist.callbacks._parts.resumption import callbacks_of
 
 
 def snapshot(folder, copy, *, after_steps):
-    """A callback that copies the checkpoints that a crash after so many steps would leave; it follows `CheckpointAndResume`."""
+    """A callback that copies the checkpoints that a crash after so many steps would leave.
+
+    It follows `CheckpointAndResume`.
+    """
     steps = []
 
     class Snapshot(keras.callbacks.Callback):
@@ -20,6 +23,7 @@ def snapshot(folder, copy, *, after_steps):
                 callbacks_of(CheckpointAndResume)[0].wait()
             if len(steps) == after_steps and self.model.distribute_strategy.is_chief:
                 shutil.copytree(folder, copy)
-                assert any(pathlib.Path(copy).glob("*-step-*.tfdist"))  # a run that starts over would end with the same weights
+                # A run that starts over would end with the same weights.
+                assert any(pathlib.Path(copy).glob("*-step-*.tfdist"))
 
     return Snapshot()

@@ -13,7 +13,15 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, model_of, Noise, run, sgd, shuffled, Stop
+from tests.callbacks.test_checkpoint_and_resume import (
+    assert_same_weights,
+    model_of,
+    Noise,
+    run,
+    sgd,
+    shuffled,
+    Stop,
+)
 from tests.harness import Layout, on_ranks
 from tests.state import faults
 from tests.state.stored import files, load
@@ -29,7 +37,9 @@ from tfdist.sync import LocalSGD
 
 
 def preempted(folder, moments, **kwargs):
-    """Compares an undisturbed run with one that is preempted after each of these numbers of steps and epochs' ends of a start."""
+    """Compares an undisturbed run with one that is preempted after each of these numbers of steps
+    and epochs' ends of a start.
+    """
     whole, expected = run(f"{folder}/whole", 3, Noise(), **kwargs)
     left = []
 
@@ -63,7 +73,11 @@ def test_shards_resume_from_a_folder_that_only_rank_0_has_after_its_disk_was_ful
     with contextlib.ExitStack() as stack:
         fill = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda epoch, logs: (
-                epoch == 1 and (callbacks_of(CheckpointAndResume)[0].wait() or stack.enter_context(faults.disk_with(2000)))
+                epoch == 1
+                and (
+                    callbacks_of(CheckpointAndResume)[0].wait()
+                    or stack.enter_context(faults.disk_with(2000))
+                )
             )
         )
         with pytest.raises(CheckpointError, match="No space left"):
@@ -96,7 +110,12 @@ def test_a_preempted_run_equals_an_undisturbed_one(data, moments, tmp_path):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_preemption_keeps_pending_gradients_and_local_weights():
-    preempted("accumulated", [5], optimizer=lambda: GradientAccumulation(sgd(), 3), strategy=HierarchicalStrategy())
+    preempted(
+        "accumulated",
+        [5],
+        optimizer=lambda: GradientAccumulation(sgd(), 3),
+        strategy=HierarchicalStrategy(),
+    )
     preempted("local", [6], strategy=HierarchicalStrategy(sync=LocalSGD(3)))
 
 
@@ -105,9 +124,12 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
         pytest.skip("s3fs or moto is not installed in this environment")
     with faults.s3_server() as outages:
         outage = keras.callbacks.LambdaCallback(
-            on_epoch_end=lambda epoch, logs: epoch == 1 and (callbacks_of(CheckpointAndResume)[0].wait() or outages.fail(2))
+            on_epoch_end=lambda epoch, logs: (
+                epoch == 1 and (callbacks_of(CheckpointAndResume)[0].wait() or outages.fail(2))
+            )
         )
-        with pytest.raises(CheckpointError, match="epoch-000003"):  # the last save is tried although the one before has failed
+        # The last save is tried although the one before has failed.
+        with pytest.raises(CheckpointError, match="epoch-000003"):
             run("s3://runs/fit", 3, outage)
         outages.fail()
         parts, history = run("s3://runs/fit", 3)
@@ -120,7 +142,10 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
 def test_ranks_that_are_lost_while_they_write_are_replaced():
     """Rank 1 dies in a save of its local weights within the epoch, and rank 0 in the last save."""
     strategy = HierarchicalStrategy(sync=LocalSGD(3))
-    fatal, write = {1: "epoch-000000-step", 0: "epoch-000002"}.get(strategy.rank, "none"), Folder.write
+    fatal, write = (
+        {1: "epoch-000000-step", 0: "epoch-000002"}.get(strategy.rank, "none"),
+        Folder.write,
+    )
 
     def write_or_die(self, name, *args, **kwargs):
         if name.startswith(fatal):
@@ -136,17 +161,33 @@ def test_ranks_that_are_lost_while_they_write_are_replaced():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_only_rank_0_writes_to_a_url():
-    """TensorFlow's file system in memory stands for a bucket, and shows what each process has written."""
+    """TensorFlow's file system in memory stands for a bucket, and shows what each process has
+    written.
+    """
     with mock.patch("socket.gethostname", return_value=f"host{os.getpid()}"):
         strategy = HierarchicalStrategy()
     assert strategy.topology.num_hosts == 2
     model, saved = model_of(sgd, strategy), []
     paths = ["local.weights.h5", "ram://model.weights.h5"]
     with mock.patch.object(saving, "_PRIVATE_SCHEMES", ()):
-        manager = tf.train.CheckpointManager(tf.train.Checkpoint(step=tf.Variable(1)), "ram://run", 1)
+        manager = tf.train.CheckpointManager(
+            tf.train.Checkpoint(step=tf.Variable(1)), "ram://run", 1
+        )
         assert [manager.save() for _ in range(2)][-1] == "ram://run/ckpt-2"
-        assert [tf.io.gfile.exists(f"ram://run/{name}") for name in ("checkpoint", "ckpt-2.index")] == [strategy.is_chief] * 2
+        assert [
+            tf.io.gfile.exists(f"ram://run/{name}") for name in ("checkpoint", "ckpt-2.index")
+        ] == [strategy.is_chief] * 2
         if KERAS_3:
-            with mock.patch.object(type(model), "save_weights", lambda self, path, **kwargs: saved.append(path)):
-                run("run", 1, *(keras.callbacks.ModelCheckpoint(each, save_weights_only=True) for each in paths), strategy=strategy)
+            with mock.patch.object(
+                type(model), "save_weights", lambda self, path, **kwargs: saved.append(path)
+            ):
+                run(
+                    "run",
+                    1,
+                    *(
+                        keras.callbacks.ModelCheckpoint(each, save_weights_only=True)
+                        for each in paths
+                    ),
+                    strategy=strategy,
+                )
             assert saved == paths[: 1 + strategy.is_chief]

@@ -6,9 +6,22 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train, Trained
+from tests.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train,
+    Trained,
+)
 from tfdist import HierarchicalStrategy, RankMismatchError
-from tfdist.callbacks import BatchSizeRamp, LearningRateScaling, LearningRateWarmup, PolynomialDecay, StepDecay
+from tfdist.callbacks import (
+    BatchSizeRamp,
+    LearningRateScaling,
+    LearningRateWarmup,
+    PolynomialDecay,
+    StepDecay,
+)
 from tfdist.callbacks._parts.global_batch import split_batch
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.data.transformations import rampable, steps_of
@@ -48,7 +61,14 @@ def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs)
     model, seen = mlp(), Seen()
     model.compile(optimizer or sgd(), "mse")
     x = {"x": rampable(dataset_of(), 4)} if data is None else data
-    history = model.fit(**x, epochs=epochs, shuffle=False, verbose=verbose, callbacks=[ramp, *others, seen], **kwargs).history
+    history = model.fit(
+        **x,
+        epochs=epochs,
+        shuffle=False,
+        verbose=verbose,
+        callbacks=[ramp, *others, seen],
+        **kwargs,
+    ).history
     return model, history, seen
 
 
@@ -71,7 +91,9 @@ def test_split_batch(arguments, expected):
 
 def test_steps_progress_and_logs_follow(capsys):
     data = rampable(dataset_of(), 4).map(lambda x, y: (x, y)).prefetch(2)
-    _, history, seen = fit(BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data}, verbose=1)
+    _, history, seen = fit(
+        BatchSizeRamp({1: 2, 2: 2, 4: 2}, max_batch_size=24), data={"x": data}, verbose=1
+    )
     assert history["batch_size"] == [4, 8, 16, 16, 24]
     assert seen.steps == seen.expected == [12, 6, 3, 3, 2]
     # What the batch could not take, the rate does: 32 samples were wanted.
@@ -84,13 +106,22 @@ def test_steps_progress_and_logs_follow(capsys):
 
 
 def test_all_modes_train_alike():
-    """Also across several updates: what the data give at once, or several batches one after the other."""
+    """Also across several updates: what the data give at once, or several batches one after the
+    other.
+    """
     accumulating = GradientAccumulation(sgd(), 1)
     x, y = some_data(48)
     ways = [
         fit(BatchSizeRamp({1: 2, 3: 3})),
-        fit(BatchSizeRamp({1: 2, 3: 3}, max_step_batch_size=8), optimizer=GradientAccumulation(sgd(), 1)),
-        fit(BatchSizeRamp({1: 2, 3: 3}, mode="accumulate"), optimizer=accumulating, data={"x": x, "y": y, "batch_size": 4}),
+        fit(
+            BatchSizeRamp({1: 2, 3: 3}, max_step_batch_size=8),
+            optimizer=GradientAccumulation(sgd(), 1),
+        ),
+        fit(
+            BatchSizeRamp({1: 2, 3: 3}, mode="accumulate"),
+            optimizer=accumulating,
+            data={"x": x, "y": y, "batch_size": 4},
+        ),
     ]
     for model, history, _ in ways:
         assert history["batch_size"] == [4, 8, 8, 24, 24]
@@ -111,24 +142,42 @@ def test_where_a_schedule_would_have_cut_the_rate():
     assert history["batch_size"] == [4, 8, 8, 16, 16]
     assert history["learning_rate"] == pytest.approx([0.1, 0.1, 0.1, 0.05, 0.05])
     decay = PolynomialDecay(epochs=5, power=1)
-    _, history, seen = fit(BatchSizeRamp(decay, max_batch_size=12), optimizer=keras.optimizers.SGD(0.1))
+    _, history, seen = fit(
+        BatchSizeRamp(decay, max_batch_size=12), optimizer=keras.optimizers.SGD(0.1)
+    )
     assert history["batch_size"] == [4, 5, 7, 10, 12]
     # rate / batch is that of the decay, at each step
-    positions = [epoch + step / steps for epoch, steps in enumerate(seen.steps) for step in range(steps)]
+    positions = [
+        epoch + step / steps for epoch, steps in enumerate(seen.steps) for step in range(steps)
+    ]
     sizes = np.repeat(history["batch_size"], seen.steps)
-    np.testing.assert_allclose(np.array(seen.rates) / sizes, 0.1 / 4 * np.array([decay.factor(e) for e in positions]), rtol=1e-5)
+    np.testing.assert_allclose(
+        np.array(seen.rates) / sizes,
+        0.1 / 4 * np.array([decay.factor(e) for e in positions]),
+        rtol=1e-5,
+    )
 
 
 def test_plateau():
     plateau = Plateau("loss", 2)
-    assert [plateau.is_reached({"loss": x}) for x in (3, 2, 2, 2, 2, 1, 1, np.nan)] == [0, 0, 0, 1, 0, 0, 0, 1]
+    assert [plateau.is_reached({"loss": x}) for x in (3, 2, 2, 2, 2, 1, 1, np.nan)] == [
+        0,
+        0,
+        0,
+        1,
+        0,
+        0,
+        0,
+        1,
+    ]
     again = Plateau("loss", 2)
     again.state = plateau.state
     assert [again.is_reached({"loss": x}) for x in (1, 1)] == [0, 1]
     ramp = BatchSizeRamp("plateau", patience=1, factor=3)
     still = keras.optimizers.SGD(0.0)
     assert fit(ramp, optimizer=still, epochs=4)[1]["batch_size"] == [4, 4, 12, 36]
-    assert fit(ramp, optimizer=keras.optimizers.SGD(0.0), epochs=2)[1]["batch_size"] == [4, 4]  # the next fit begins anew
+    # The next fit begins anew.
+    assert fit(ramp, optimizer=keras.optimizers.SGD(0.0), epochs=2)[1]["batch_size"] == [4, 4]
     with refused(InvalidArgumentError, monitor="val_loss"):
         fit(BatchSizeRamp("plateau", monitor="val_loss"))
 
@@ -152,8 +201,13 @@ def test_on_ranks():
         keras.utils.set_random_seed(1)
         data = rampable(dataset_of(50).shuffle(50, seed=3), 4)
         model = mlp()
-        model.compile(GradientAccumulation(keras.optimizers.SGD(0.02, momentum=0.9, nesterov=True), 2), "mse")
-        return Trained(model, model.fit(data, epochs=5, shuffle=False, verbose=0, callbacks=callbacks()).history)
+        model.compile(
+            GradientAccumulation(keras.optimizers.SGD(0.02, momentum=0.9, nesterov=True), 2), "mse"
+        )
+        return Trained(
+            model,
+            model.fit(data, epochs=5, shuffle=False, verbose=0, callbacks=callbacks()).history,
+        )
 
     with strategy.scope():
         ours = trained()
@@ -194,7 +248,9 @@ def test_batches_that_cannot_grow():
     with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):
         fit(BatchSizeRamp({1: 2}), data={"x": x, "y": y, "batch_size": 4})
     with refused(UnsupportedError, has_steps_per_epoch=True):
-        fit(BatchSizeRamp({1: 2}), data={"x": rampable(dataset_of(), 4).repeat()}, steps_per_epoch=3)
+        fit(
+            BatchSizeRamp({1: 2}), data={"x": rampable(dataset_of(), 4).repeat()}, steps_per_epoch=3
+        )
     with refused(UnsupportedError, optimizer="SGD"):
         fit(BatchSizeRamp({1: 2}, mode="accumulate"), data={"x": x, "y": y})
     with refused(InvalidArgumentError, max_batch_size=None):

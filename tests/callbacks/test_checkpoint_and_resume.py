@@ -14,7 +14,13 @@ from tests.state.stored import files, flip_a_bit, load, pack, save
 from tests.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.callbacks import BatchSizeRamp, CheckpointAndResume, CosineAnnealing, LearningRateWarmup, OptimizerRestart
+from tfdist.callbacks import (
+    BatchSizeRamp,
+    CheckpointAndResume,
+    CosineAnnealing,
+    LearningRateWarmup,
+    OptimizerRestart,
+)
 from tfdist.data import rampable
 from tfdist.errors import CheckpointError, InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -55,8 +61,17 @@ def model_of(optimizer, strategy=None, dropout=False):
 def run(folder, epochs, *others, optimizer=sgd, data=None, strategy=None, settings=None, **kwargs):
     """What one start of a script does: a new model, trained from whatever is in the folder."""
     model = model_of(optimizer, strategy, **kwargs)
-    x = data() if data else {"x": some_data()[0], "y": some_data()[1], "batch_size": 12, "shuffle": False}
-    history = model.fit(**x, epochs=epochs, verbose=0, callbacks=[CheckpointAndResume(folder, **(settings or {})), *others])
+    x = (
+        data()
+        if data
+        else {"x": some_data()[0], "y": some_data()[1], "batch_size": 12, "shuffle": False}
+    )
+    history = model.fit(
+        **x,
+        epochs=epochs,
+        verbose=0,
+        callbacks=[CheckpointAndResume(folder, **(settings or {})), *others],
+    )
     return model, history
 
 
@@ -72,7 +87,13 @@ def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path
             layer.unnamed = layer.add_weight(shape=(), initializer="ones", trainable=False)
             model = keras.Sequential([keras.Input((1,)), layer])
             model.compile(sgd(), "mse")
-        history = model.fit(np.ones((4, 1)), np.ones((4, 1)), epochs=epochs, verbose=0, callbacks=[CheckpointAndResume(tmp_path)])
+        history = model.fit(
+            np.ones((4, 1)),
+            np.ones((4, 1)),
+            epochs=epochs,
+            verbose=0,
+            callbacks=[CheckpointAndResume(tmp_path)],
+        )
     assert history.epoch == [1]
 
 
@@ -87,24 +108,36 @@ def shuffled_arrays():
 
 
 def growing():
-    return {"x": rampable(tf.data.Dataset.from_tensor_slices(some_data()).shuffle(48, seed=5), 4), "shuffle": False}
+    return {
+        "x": rampable(tf.data.Dataset.from_tensor_slices(some_data()).shuffle(48, seed=5), 4),
+        "shuffle": False,
+    }
 
 
 @pytest.mark.parametrize(
     ("optimizer", "data", "dropout"),
     [
-        (lambda: keras.optimizers.Adam(0.01), shuffled_arrays, KERAS_3),  # Keras 2's dropout draws from its operations' state
-        (lambda: LossScaleOptimizer(LARS(0.5, trust_coefficient=0.05), dynamic_growth_steps=5), shuffled, False),
+        # Keras 2's dropout draws from its operations' state.
+        (lambda: keras.optimizers.Adam(0.01), shuffled_arrays, KERAS_3),
+        (
+            lambda: LossScaleOptimizer(LARS(0.5, trust_coefficient=0.05), dynamic_growth_steps=5),
+            shuffled,
+            False,
+        ),
     ],
     ids=["Adam, arrays, dropout", "LossScaleOptimizer(LARS), dataset"],
 )
 def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp_path):
-    """The optimizer's state, the order of samples, random layers and the global generators all resume."""
+    """The optimizer's state, the order of samples, random layers and the global generators all
+    resume.
+    """
     whole, _ = run(tmp_path / "whole", 5, Noise(), optimizer=optimizer, data=data, dropout=dropout)
     for epochs in (2, 5):
         np.random.seed(epochs)  # another process, whose generators are elsewhere
         noise = Noise()
-        parts, history = run(tmp_path / "parts", epochs, noise, optimizer=optimizer, data=data, dropout=dropout)
+        parts, history = run(
+            tmp_path / "parts", epochs, noise, optimizer=optimizer, data=data, dropout=dropout
+        )
     assert history.epoch == [2, 3, 4]
     assert_same_weights(parts, whole)
     assert getattr(parts.optimizer, "scale", 1) == getattr(whole.optimizer, "scale", 1)
@@ -112,13 +145,18 @@ def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp
     assert len(set(noise.drawn)) == 5
     assert len(files(tmp_path / "parts")) == 2
     other, _ = run(tmp_path / "unshuffled", 5, optimizer=optimizer, dropout=dropout)
-    assert any((mine != theirs).any() for mine, theirs in zip(other.get_weights(), whole.get_weights(), strict=True))
+    assert any(
+        (mine != theirs).any()
+        for mine, theirs in zip(other.get_weights(), whole.get_weights(), strict=True)
+    )
 
 
 def all_callbacks():
     stop = keras.callbacks.EarlyStopping("loss", patience=50)
     plateau = keras.callbacks.ReduceLROnPlateau("loss", factor=0.9, patience=1, min_delta=1.0)
-    ramp = BatchSizeRamp("plateau", monitor="learning_rate", patience=2, factor=1.5, max_batch_size=9)
+    ramp = BatchSizeRamp(
+        "plateau", monitor="learning_rate", patience=2, factor=1.5, max_batch_size=9
+    )
     return [
         LearningRateWarmup(2),
         CosineAnnealing(T_0=7),
@@ -144,8 +182,15 @@ def test_callback_state_resumes(tmp_path):
 
 def test_a_batch_stays_grown_where_its_callback_stands_first(tmp_path):
     def batch_sizes(folder, epochs):
-        callbacks = [BatchSizeRamp("plateau", monitor="learning_rate", patience=1, factor=2), CheckpointAndResume(folder)]
-        return model_of(sgd).fit(**growing(), epochs=epochs, verbose=0, callbacks=callbacks).history["batch_size"]
+        callbacks = [
+            BatchSizeRamp("plateau", monitor="learning_rate", patience=1, factor=2),
+            CheckpointAndResume(folder),
+        ]
+        return (
+            model_of(sgd)
+            .fit(**growing(), epochs=epochs, verbose=0, callbacks=callbacks)
+            .history["batch_size"]
+        )
 
     assert batch_sizes(tmp_path, 3) + batch_sizes(tmp_path, 4) == [4, 4, 8, 16]
 
@@ -180,11 +225,18 @@ def crashed(folder, epochs, positions, make, **kwargs):
 
 
 def test_in_the_middle_of_an_epoch(tmp_path):
-    """8 steps an epoch, saved before steps 3 and 6; with callbacks that act where an epoch begins, which is not said twice."""
+    """8 steps an epoch, saved before steps 3 and 6; with callbacks that act where an epoch begins,
+    which is not said twice.
+    """
     settings = {"every_steps": 3}
 
     def make():
-        return [LearningRateWarmup(2), CosineAnnealing(T_0=2), OptimizerRestart(every_epochs=1), Noise()]
+        return [
+            LearningRateWarmup(2),
+            CosineAnnealing(T_0=2),
+            OptimizerRestart(every_epochs=1),
+            Noise(),
+        ]
 
     def adam():
         return LossScaleOptimizer(keras.optimizers.Adam(0.01), dynamic_growth_steps=3)
@@ -194,7 +246,11 @@ def test_in_the_middle_of_an_epoch(tmp_path):
 
     for name, positions, kwargs in (
         ("dataset", [(0, 4), (2, 5)], {"data": lambda: shuffled(6), "optimizer": adam}),
-        ("arrays", [(2, 5)], {"data": lambda: {**shuffled_arrays(), "batch_size": 6}, "optimizer": dgc}),
+        (
+            "arrays",
+            [(2, 5)],
+            {"data": lambda: {**shuffled_arrays(), "batch_size": 6}, "optimizer": dgc},
+        ),
     ):
         kwargs["settings"] = settings
         whole, whole_history = run(tmp_path / f"{name}-whole", 4, *make(), **kwargs)
@@ -202,7 +258,9 @@ def test_in_the_middle_of_an_epoch(tmp_path):
         assert_same_weights(parts, whole)
         assert history.epoch == [2, 3]
         for log, values in whole_history.history.items():
-            np.testing.assert_allclose(history.history[log], values[2:], rtol=1e-6, err_msg=f"{name} {log}")
+            np.testing.assert_allclose(
+                history.history[log], values[2:], rtol=1e-6, err_msg=f"{name} {log}"
+            )
         names = [path.name for path in files(tmp_path / name)]
         assert names == ["epoch-000003-step-00000006.tfdist", "epoch-000004.tfdist"]
 
@@ -218,7 +276,9 @@ def test_nothing_is_saved_during_accumulation(tmp_path):
         "epoch-000001-step-00000002.tfdist",
         "epoch-000002.tfdist",
     ]
-    parts, _ = crashed(tmp_path / "parts", 3, [(1, 3)], list, optimizer=optimizer, data=shuffled, settings=settings)
+    parts, _ = crashed(
+        tmp_path / "parts", 3, [(1, 3)], list, optimizer=optimizer, data=shuffled, settings=settings
+    )
     assert_same_weights(parts, whole)
 
 
@@ -231,7 +291,9 @@ def test_steps_per_epoch_that_differ_from_the_data(tmp_path):
     whole, _ = run(tmp_path / "whole", 4, data=data)
     run(tmp_path / "between", 2, data=data)
     assert_same_weights(run(tmp_path / "between", 4, data=data)[0], whole)
-    within, _ = crashed(tmp_path / "within", 4, [(1, 2), (3, 1)], list, data=data, settings={"every_steps": 1})
+    within, _ = crashed(
+        tmp_path / "within", 4, [(1, 2), (3, 1)], list, data=data, settings={"every_steps": 1}
+    )
     assert_same_weights(within, whole)
 
 
@@ -319,11 +381,15 @@ def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
 
 
 def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
-    """EarlyStopping restores the best weights, which are not those that training would resume from."""
+    """EarlyStopping restores the best weights, which are not those that training would resume
+    from.
+    """
     caplog.set_level(logging.INFO, "tfdist")
     left = []
     for epochs in (9, 9, 9, 12):
-        stop = keras.callbacks.EarlyStopping("loss", mode="max", patience=1, restore_best_weights=True)
+        stop = keras.callbacks.EarlyStopping(
+            "loss", mode="max", patience=1, restore_best_weights=True
+        )
         log = keras.callbacks.CSVLogger(tmp_path / "log.csv")
         model, history = run(tmp_path / "runs", epochs, stop, log)
         left.append((model, history.epoch))
@@ -340,11 +406,15 @@ def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
 
 def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
     def stop():
-        return keras.callbacks.EarlyStopping("loss", mode="max", patience=3, restore_best_weights=True)
+        return keras.callbacks.EarlyStopping(
+            "loss", mode="max", patience=3, restore_best_weights=True
+        )
 
     with pytest.raises(InterruptedError):
         run(tmp_path / "parts", 9, stop(), Stop(2, 1))
-    assert_same_weights(run(tmp_path / "parts", 9, stop())[0], run(tmp_path / "whole", 9, stop())[0])
+    assert_same_weights(
+        run(tmp_path / "parts", 9, stop())[0], run(tmp_path / "whole", 9, stop())[0]
+    )
 
 
 def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
@@ -353,14 +423,18 @@ def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
             super().__init__()
             self.count = 0
 
-    with pytest.warns(UserWarning, match=r"does not hold: Forgetful. Define `get_state\(\)`") as caught:
+    with pytest.warns(
+        UserWarning, match=r"does not hold: Forgetful. Define `get_state\(\)`"
+    ) as caught:
         run(tmp_path, 3, Forgetful(), Noise())
     assert len(caught) == 1
 
 
 def test_every_epochs_and_wrong_arguments(tmp_path):
     x, y = some_data()
-    model_of(sgd).fit(x, y, epochs=5, verbose=0, callbacks=[CheckpointAndResume(tmp_path, every_epochs=2, keep=9)])
+    model_of(sgd).fit(
+        x, y, epochs=5, verbose=0, callbacks=[CheckpointAndResume(tmp_path, every_epochs=2, keep=9)]
+    )
     assert [path.name for path in files(tmp_path)] == [f"epoch-00000{n}.tfdist" for n in (2, 4, 5)]
     with refused(InvalidArgumentError, every_epochs=0):
         CheckpointAndResume(tmp_path, every_epochs=0)
@@ -385,11 +459,34 @@ def shared_folder(strategy, name):
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_on_ranks():
     strategy = HierarchicalStrategy()
-    for name, optimizer in {"dgc": lambda: DGC(0.1, sparsity=0.6, rampup=(), dense_below=10)}.items():
-        whole, _ = run(shared_folder(strategy, f"{name}-whole"), 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
-        run(shared_folder(strategy, f"{name}-parts"), 2, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
+    for name, optimizer in {
+        "dgc": lambda: DGC(0.1, sparsity=0.6, rampup=(), dense_below=10)
+    }.items():
+        whole, _ = run(
+            shared_folder(strategy, f"{name}-whole"),
+            4,
+            Noise(),
+            optimizer=optimizer,
+            data=shuffled,
+            strategy=strategy,
+        )
+        run(
+            shared_folder(strategy, f"{name}-parts"),
+            2,
+            Noise(),
+            optimizer=optimizer,
+            data=shuffled,
+            strategy=strategy,
+        )
         np.random.seed(strategy.rank)
-        parts, _ = run(shared_folder(strategy, f"{name}-parts"), 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
+        parts, _ = run(
+            shared_folder(strategy, f"{name}-parts"),
+            4,
+            Noise(),
+            optimizer=optimizer,
+            data=shuffled,
+            strategy=strategy,
+        )
         assert_same_weights(parts, whole)
         assert_equal_on_all_ranks(strategy, parts.get_weights())
     # In the middle of an epoch.
@@ -404,7 +501,9 @@ def test_on_ranks():
     # A file of three ranks: what two of them had for themselves goes to one.
     if strategy.size == 2:
         kernel = parts.trainable_variables[0]
-        total = strategy.extended.group.all_gather_stacked(parts.optimizer.slot("residual", kernel).numpy()).sum(0)
+        total = strategy.extended.group.all_gather_stacked(
+            parts.optimizer.slot("residual", kernel).numpy()
+        ).sum(0)
         folder = shared_folder(strategy, "dgc-parts")
         if strategy.is_chief:
             about, arrays = load(folder)
@@ -414,16 +513,22 @@ def test_on_ranks():
             }
             save(folder, about, arrays)
         again, _ = run(folder, 4, Noise(), optimizer=optimizer, data=shuffled, strategy=strategy)
-        resumed = strategy.extended.group.all_gather_stacked(again.optimizer.slot("residual", again.trainable_variables[0]).numpy())
+        resumed = strategy.extended.group.all_gather_stacked(
+            again.optimizer.slot("residual", again.trainable_variables[0]).numpy()
+        )
         np.testing.assert_allclose(resumed.sum(0), total + 1.0, rtol=1e-6)
 
 
 @pytest.mark.parametrize("layout", [Layout(1), Layout(2, 1, "mpi")], ids=str)
 def test_killed_at_any_moment(layout, tmp_path):
-    """SIGKILL of all processes at moments that differ from start to start; `make soak` has more of them."""
+    """SIGKILL of all processes at moments that differ from start to start; `make soak` has more of
+    them.
+    """
     skip_unless_installed(layout.launcher)
     rng, moments = np.random.default_rng(), (4, 13) if layout.launcher == "none" else (25,)
     assert start(layout, tmp_path, "whole", None)
-    assert [start(layout, tmp_path, "killed", steps, rng.uniform(0, 0.05)) for steps in moments] == [False] * len(moments)
+    assert [
+        start(layout, tmp_path, "killed", steps, rng.uniform(0, 0.05)) for steps in moments
+    ] == [False] * len(moments)
     assert start(layout, tmp_path, "killed", None)
     assert weights_differ(tmp_path, "whole", "killed") == []

@@ -29,7 +29,9 @@ def values(dtype):
 
 def as_1_0_0_wrote(array):
     buffer = io.BytesIO()
-    np.savez(buffer, v0=array, __about__=np.frombuffer(json.dumps({"format": 3}).encode(), np.uint8))
+    np.savez(
+        buffer, v0=array, __about__=np.frombuffer(json.dumps({"format": 3}).encode(), np.uint8)
+    )
     return unpack(buffer.getvalue())["v0"]
 
 
@@ -39,7 +41,11 @@ def test_a_file_keeps_the_dtype(dtype, tmp_path):
     save(tmp_path, at_epoch(1), arrays)
     _, read = load(tmp_path)
     for name, array in arrays.items():
-        assert (read[name].dtype, read[name].shape, read[name].tobytes()) == (array.dtype, array.shape, array.tobytes())
+        assert (read[name].dtype, read[name].shape, read[name].tobytes()) == (
+            array.dtype,
+            array.shape,
+            array.tobytes(),
+        )
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -50,7 +56,9 @@ def test_a_file_that_names_no_dtype_takes_that_of_the_variable(dtype):
 
 def test_bytes_are_never_taken_for_another_dtype():
     half = tf.Variable(np.zeros((2, 2), np.float16))
-    np.testing.assert_array_equal(with_dtype(as_1_0_0_wrote(values("bfloat16")), half), [[1, -2], [3, 0]])
+    np.testing.assert_array_equal(
+        with_dtype(as_1_0_0_wrote(values("bfloat16")), half), [[1, -2], [3, 0]]
+    )
     with refused(CheckpointError, dtype="int8"):
         with_dtype(as_1_0_0_wrote(values("float8_e4m3fn")), tf.Variable(np.zeros((2, 2), np.int8)))
 
@@ -66,7 +74,14 @@ def test_bfloat16_training_resumes_exactly():
             layers = [keras.layers.Dense(units, dtype="bfloat16") for units in (4, 1)]
             model = keras.Sequential([keras.Input((6,)), *layers])
             model.compile(keras.optimizers.SGD(0.05, momentum=0.9), "mse")
-        history = model.fit(*some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks)
+        history = model.fit(
+            *some_data(),
+            batch_size=12,
+            epochs=epochs,
+            shuffle=False,
+            verbose=0,
+            callbacks=callbacks,
+        )
         return history.epoch, [weight.tobytes() for weight in model.get_weights()]
 
     _, whole = train(2, [CheckpointAndResume("run")])

@@ -39,7 +39,8 @@ def test_variance_of_one_update(wrap, batches):
     zeros = np.zeros((8 * batches, 100)), np.zeros((8 * batches, 200))
     model.fit(*zeros, batch_size=8, verbose=0, callbacks=[GradientNoise(eta=0.25)])
     delta = moved(model, before)
-    # 20,000 draws: the spread of their mean is 0.5 / sqrt(20000), of their deviation 0.5 / sqrt(40000).
+    # 20,000 draws: the spread of their mean is 0.5 / sqrt(20000), of their deviation 0.5 /
+    # sqrt(40000).
     assert abs(delta.mean()) < 0.5 / 20000**0.5 * 4
     assert abs(delta.std() - 0.5) < 0.5 / 40000**0.5 * 4
     # It is gone after fit, and the next fit is another one.
@@ -54,13 +55,23 @@ def test_noise_decays_with_the_optimizers_iterations_across_fits():
         model = big_model()
         model.compile(keras.optimizers.SGD(1.0), "mse")
         zeros, steps = (np.zeros((8, 100)), np.zeros((8, 200))), [model.get_weights()[0]]
-        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: steps.append(model.get_weights()[0]))
+        note = keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs: steps.append(model.get_weights()[0])
+        )
         for _ in range(parts):
-            model.fit(*zeros, batch_size=8, epochs=epochs // parts, verbose=0, callbacks=[GradientNoise(1.0, 2.0, seed=7), note])
+            model.fit(
+                *zeros,
+                batch_size=8,
+                epochs=epochs // parts,
+                verbose=0,
+                callbacks=[GradientNoise(1.0, 2.0, seed=7), note],
+            )
         return np.diff(np.stack(steps), axis=0)
 
     whole = train_for(4, 1)
-    np.testing.assert_allclose([step.std() for step in whole], [1 / (1 + t) for t in range(4)], rtol=0.03)
+    np.testing.assert_allclose(
+        [step.std() for step in whole], [1 / (1 + t) for t in range(4)], rtol=0.03
+    )
     np.testing.assert_allclose(train_for(4, 2), whole, atol=1e-6)
     assert abs(np.corrcoef(whole[0].ravel(), whole[1].ravel())[0, 1]) < 0.05
 
@@ -110,7 +121,9 @@ def test_the_same_on_every_replica_as_of_one_device():
     ):
         # 43 samples: the replicas' shards differ in size.
         fit = {"batch_size": 12, "epochs": 2, "callbacks": [GradientNoise(eta=1.0)]}
-        results = train(strategy, mlp, some_data(rows=43), fit=fit, optimizer=optimizer, loss=lambda: "mse")
+        results = train(
+            strategy, mlp, some_data(rows=43), fit=fit, optimizer=optimizer, loss=lambda: "mse"
+        )
         assert_same_training(results, 1e-5)
 
     class OwnStep(keras.Model):
@@ -122,11 +135,17 @@ def test_the_same_on_every_replica_as_of_one_device():
             self.optimizer.apply_gradients(zip(gradients, self.trainable_variables, strict=True))
             return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
-    for optimizer, batches in ((keras.optimizers.SGD, 1), (lambda rate: GradientAccumulation(keras.optimizers.SGD(rate), 2), 2)):
+    for optimizer, batches in (
+        (keras.optimizers.SGD, 1),
+        (lambda rate: GradientAccumulation(keras.optimizers.SGD(rate), 2), 2),
+    ):
         with strategy.scope():
             inputs = keras.Input((100,))
             model = OwnStep(inputs, keras.layers.Dense(200, use_bias=False)(inputs))
             model.compile(optimizer(1.0))
-        before, zeros = model.get_weights()[0], (np.zeros((8 * batches, 100)), np.zeros((8 * batches, 200)))
+        before, zeros = (
+            model.get_weights()[0],
+            (np.zeros((8 * batches, 100)), np.zeros((8 * batches, 200))),
+        )
         model.fit(*zeros, batch_size=8, verbose=0, callbacks=[GradientNoise(eta=0.25)])
         assert abs(moved(model, before).std() - 0.5) < 0.5 / 40000**0.5 * 4

@@ -37,7 +37,10 @@ def reference(parts, scale=1.0):
     replicas, samples = len(parts), sum(map(len, parts))
     small = sum(len(part) / samples * np.sum(part.mean(0) ** 2) for part in parts)
     big = np.sum(np.concatenate(parts).mean(0) ** 2)
-    noise, signal = samples * (small - big) / (replicas - 1), (replicas * big - small) / (replicas - 1)
+    noise, signal = (
+        samples * (small - big) / (replicas - 1),
+        (replicas * big - small) / (replicas - 1),
+    )
     return scale * max(0.0, noise) / signal if signal > 0 else np.inf
 
 
@@ -50,7 +53,9 @@ def compiled(strategy, optimizer, build=linear):
 
 OPTIMIZERS = {
     "SGD": lambda: keras.optimizers.SGD(0.0),
-    "clipped and scaled": lambda: LossScaleOptimizer(GlobalClip(keras.optimizers.SGD(0.0), clipnorm=1e-3), 64.0),
+    "clipped and scaled": lambda: LossScaleOptimizer(
+        GlobalClip(keras.optimizers.SGD(0.0), clipnorm=1e-3), 64.0
+    ),
 }
 
 
@@ -64,18 +69,32 @@ def test_matches_the_reference_and_the_covariance():
         model = compiled(strategy, OPTIMIZERS[name])
         for samples, batch_size in cases:
             fit = {"batch_size": batch_size, "shuffle": False, "verbose": 0}
-            history = model.fit(x[:samples], y[:samples], callbacks=[NoiseScaleMonitor(0.0)], **fit).history
+            history = model.fit(
+                x[:samples], y[:samples], callbacks=[NoiseScaleMonitor(0.0)], **fit
+            ).history
             last = slice(samples - (samples % batch_size or batch_size), samples)
             gradients = sample_gradients(model, x[last], y[last])
-            parts = [take_shard(tf.constant(gradients), index, replicas) for index in range(replicas)]
+            parts = [
+                take_shard(tf.constant(gradients), index, replicas) for index in range(replicas)
+            ]
             np.testing.assert_allclose(
-                history["noise_scale"], reference(list(map(np.asarray, parts))), rtol=1e-3, err_msg=f"{name} {samples}"
+                history["noise_scale"],
+                reference(list(map(np.asarray, parts))),
+                rtol=1e-3,
+                err_msg=f"{name} {samples}",
             )
     # Several batches for one update: the mean over many updates is that of the samples themselves.
     x, y = some_data(2048)
     order = np.random.default_rng(0).permutation(len(x))
     accumulating = compiled(strategy, lambda: GradientAccumulation(keras.optimizers.SGD(0.0), 2))
-    history = accumulating.fit(x[order], y[order], batch_size=16, shuffle=False, verbose=0, callbacks=[NoiseScaleMonitor(0.999)])
+    history = accumulating.fit(
+        x[order],
+        y[order],
+        batch_size=16,
+        shuffle=False,
+        verbose=0,
+        callbacks=[NoiseScaleMonitor(0.999)],
+    )
     gradients = sample_gradients(accumulating, x, y)
     expected = gradients.var(0).sum() / np.sum(gradients.mean(0) ** 2)
     assert history.history["noise_scale"][0] == pytest.approx(expected, rel=0.35)
@@ -83,7 +102,11 @@ def test_matches_the_reference_and_the_covariance():
     # It is gone after fit, and measures nothing that has no whole gradients.
     assert "noise_scale" not in accumulating.fit(x[:16], y[:16], verbose=0).history
     sparse = compiled(strategy, lambda: DGC(0.1, sparsity=0.5, rampup=(), dense_below=0))
-    assert np.isnan(sparse.fit(x[:16], y[:16], verbose=0, callbacks=[NoiseScaleMonitor()]).history["noise_scale"][0])
+    assert np.isnan(
+        sparse.fit(x[:16], y[:16], verbose=0, callbacks=[NoiseScaleMonitor()]).history[
+            "noise_scale"
+        ][0]
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -95,7 +118,9 @@ def test_it_changes_no_compressed_gradient():
             keras.utils.set_random_seed(0)
             strategy = HierarchicalStrategy(compression="int8")
             model = compiled(strategy, lambda: keras.optimizers.SGD(1.0), wide)
-            history = model.fit(x, 1e-3 * x, batch_size=16, epochs=2, shuffle=False, verbose=0, callbacks=callbacks).history
+            history = model.fit(
+                x, 1e-3 * x, batch_size=16, epochs=2, shuffle=False, verbose=0, callbacks=callbacks
+            ).history
             found.append(model.get_weights())
     assert np.isfinite(history["noise_scale"]).all()
     for with_monitor, without in zip(*found, strict=True):
@@ -110,7 +135,9 @@ def test_the_batch_follows_it():
     # 12 is no more than double the first, so the second epoch has the noise scale itself, or 8.
     ramp = BatchSizeRamp("noise_scale", max_batch_size=32)
     fit = {"epochs": 5, "shuffle": False, "verbose": 0}
-    history = model.fit(rampable(samples, 4), callbacks=[NoiseScaleMonitor(0.9), ramp], **fit).history
+    history = model.fit(
+        rampable(samples, 4), callbacks=[NoiseScaleMonitor(0.9), ramp], **fit
+    ).history
     sizes, grown = [4], 1.0
     for scale in history["noise_scale"][:-1]:
         grown = min(scale / 4, grown * 2) if scale / 4 > grown else grown

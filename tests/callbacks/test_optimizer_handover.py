@@ -17,7 +17,9 @@ from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
 
 def test_the_share_at_whole_epochs_does_not_overshoot():
     """As printed in the paper it is 0.5, 0.9, 1.3 and then 1."""
-    assert [OptimizerHandover(10, 5).share(e) for e in (10, 11, 12, 13, 14)] == pytest.approx([0.5, 0.7, 0.9, 1.0, 1.0])
+    assert [OptimizerHandover(10, 5).share(e) for e in (10, 11, 12, 13, 14)] == pytest.approx(
+        [0.5, 0.7, 0.9, 1.0, 1.0]
+    )
 
 
 @given(st.floats(0, 50), st.floats(0.1, 20))
@@ -38,14 +40,18 @@ class Shares(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch, logs=None):
         optimizer = self.model.optimizer
-        self.seen.append(float(np.array(getattr(optimizer, "inner_optimizer", optimizer).sgd_share)))
+        self.seen.append(
+            float(np.array(getattr(optimizer, "inner_optimizer", optimizer).sgd_share))
+        )
 
 
 def fit(optimizer, callbacks, **kwargs):
     model, shares = mlp(), Shares()
     model.compile(optimizer, "mse")
     arguments = {"epochs": 5, "batch_size": 12, **kwargs}
-    history = model.fit(*some_data(rows=48), shuffle=False, verbose=0, callbacks=[*callbacks, shares], **arguments)
+    history = model.fit(
+        *some_data(rows=48), shuffle=False, verbose=0, callbacks=[*callbacks, shares], **arguments
+    )
     return shares.seen, history.history
 
 
@@ -53,7 +59,9 @@ def test_the_share_of_each_step():
     positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     expected = [OptimizerHandover(2, 2).share(e) for e in positions]
     wrapped = GlobalClip(RMSpropToSGD(0.1), global_clipnorm=1.0)
-    shares, history = fit(wrapped, [OptimizerHandover(2, 2), LearningRateWarmup(1), OptimizerRestart(every_epochs=2)])
+    shares, history = fit(
+        wrapped, [OptimizerHandover(2, 2), LearningRateWarmup(1), OptimizerRestart(every_epochs=2)]
+    )
     np.testing.assert_allclose(shares, expected, rtol=1e-6)
     np.testing.assert_allclose(history["sgd_share"], expected[3::4], rtol=1e-6)
     resumed, history = fit(RMSpropToSGD(0.1), [OptimizerHandover(2, 2)], initial_epoch=3)
@@ -79,8 +87,20 @@ def test_it_ends_as_momentum_sgd():
         before = model.get_weights()
         model.fit(*some_data(rows=12), batch_size=12, shuffle=False, verbose=0, callbacks=callbacks)
         model.set_weights(before)
-        callbacks = [OptimizerHandover(0, 1e-3), OptimizerRestart(epochs=[1])] if callbacks else [OptimizerRestart(epochs=[1])]
-        model.fit(*some_data(), batch_size=12, initial_epoch=1, epochs=3, shuffle=False, verbose=0, callbacks=callbacks)
+        callbacks = (
+            [OptimizerHandover(0, 1e-3), OptimizerRestart(epochs=[1])]
+            if callbacks
+            else [OptimizerRestart(epochs=[1])]
+        )
+        model.fit(
+            *some_data(),
+            batch_size=12,
+            initial_epoch=1,
+            epochs=3,
+            shuffle=False,
+            verbose=0,
+            callbacks=callbacks,
+        )
         weights.append(model.get_weights())
     for mine, other in zip(*weights, strict=True):
         np.testing.assert_allclose(mine, other, atol=1e-6)
@@ -101,11 +121,15 @@ def test_another_optimizer_and_wrong_numbers_are_refused():
 def test_any_two_over_an_interval():
     positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     seen = []
-    note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: seen.append(float(np.array(blend.second_share))))
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: seen.append(float(np.array(blend.second_share)))
+    )
     blend = Blend(keras.optimizers.Adam(0.01), keras.optimizers.SGD(0.1, momentum=0.9))
     model = mlp()
     model.compile(GlobalClip(blend, global_clipnorm=1.0), "mse")
     fit = {"epochs": 5, "batch_size": 12, "shuffle": False, "verbose": 0}
-    history = model.fit(*some_data(), callbacks=[OptimizerHandover(interval_epochs=(1, 3)), note], **fit).history
+    history = model.fit(
+        *some_data(), callbacks=[OptimizerHandover(interval_epochs=(1, 3)), note], **fit
+    ).history
     np.testing.assert_allclose(seen, np.clip((np.array(positions) - 1) / 2, 0, 1), rtol=1e-6)
     np.testing.assert_allclose(history["second_share"], seen[3::4], rtol=1e-6)

@@ -16,7 +16,9 @@ OPTIMIZERS = {
     "Ftrl": lambda: keras.optimizers.Ftrl(0.1),
     "Nadam": lambda: keras.optimizers.Nadam(0.01),
     "LARS": lambda: LARS(0.5, trust_coefficient=0.05),
-    "GlobalClip": lambda: GlobalClip(keras.optimizers.RMSprop(0.01, momentum=0.5), global_clipnorm=1.0),
+    "GlobalClip": lambda: GlobalClip(
+        keras.optimizers.RMSprop(0.01, momentum=0.5), global_clipnorm=1.0
+    ),
     "DGC": lambda: DGC(0.1, sparsity=0.5, rampup=(), dense_below=10),
 }
 if KERAS_3:
@@ -26,7 +28,15 @@ else:
 
 
 def fit(model, epochs=2, callbacks=(), **kwargs):
-    model.fit(*some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks), **kwargs)
+    model.fit(
+        *some_data(),
+        batch_size=12,
+        epochs=epochs,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
+        **kwargs,
+    )
     return model
 
 
@@ -39,7 +49,9 @@ def build(optimizer):
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_it_continues_like_a_new_optimizer(name):
     restarted, new = (build(OPTIMIZERS[name]) for _ in range(2))
-    copy = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: epoch == 1 and new.set_weights(restarted.get_weights()))
+    copy = keras.callbacks.LambdaCallback(
+        on_epoch_end=lambda epoch, logs: epoch == 1 and new.set_weights(restarted.get_weights())
+    )
     fit(restarted, 4, [OptimizerRestart(epochs=[2], residuals=True), copy])
     fit(new)
     for mine, other in zip(restarted.get_weights(), new.get_weights(), strict=True):
@@ -67,7 +79,12 @@ def restarts(callback, epochs, **kwargs):
             if slots and not any(np.any(slot.numpy()) for slot in slots):
                 found.append(epoch)
 
-    fit(build(lambda: LARS(0.0 if callback.get_config()["monitor"] else 0.1)), epochs, [callback, Look()], **kwargs)
+    fit(
+        build(lambda: LARS(0.0 if callback.get_config()["monitor"] else 0.1)),
+        epochs,
+        [callback, Look()],
+        **kwargs,
+    )
     return found
 
 

@@ -35,9 +35,13 @@ class Rates(keras.callbacks.Callback):
 
 
 def build(optimizer=None, **compile_kwargs):
-    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+    model = keras.Sequential(
+        [keras.Input((2,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")]
+    )
     # The gradient of a sample of ones is 1 in each weight, whatever the weights are.
-    model.compile(optimizer or keras.optimizers.SGD(0.4, momentum=0.9), lambda t, p: p[:, 0], **compile_kwargs)
+    model.compile(
+        optimizer or keras.optimizers.SGD(0.4, momentum=0.9), lambda t, p: p[:, 0], **compile_kwargs
+    )
     return model
 
 
@@ -46,7 +50,14 @@ def fit(model, callbacks, epochs=6, steps=4, **kwargs):
     rates = Rates()
     x = np.ones((16 * steps, 2), "float32")
     history = model.fit(
-        x, x[:, :1], batch_size=16, epochs=epochs, shuffle=False, verbose=0, callbacks=[*callbacks, rates], **kwargs
+        x,
+        x[:, :1],
+        batch_size=16,
+        epochs=epochs,
+        shuffle=False,
+        verbose=0,
+        callbacks=[*callbacks, rates],
+        **kwargs,
     )
     return rates.seen, history.history
 
@@ -57,10 +68,16 @@ def fit(model, callbacks, epochs=6, steps=4, **kwargs):
         (LearningRateWarmup(epochs=2), {0: 0.1, 1: 0.55, 1.5: 0.775, 2: 1, 7: 1}),
         (LearningRateWarmup(epochs=2, start=0.25, shape="exponential"), {0: 0.25, 1: 0.5, 2: 1}),
         (CosineAnnealing(T_0=4), {0: 1, 1: 0.5 + 0.5**1.5, 2: 0.5, 4: 1}),
-        (CosineAnnealing(T_0=1, T_mult=3, minimum=0.2, start_epoch=1), {0: 1, 1: 1, 1.5: 0.6, 2: 1, 3.5: 0.6, 5: 1, 9.5: 0.6}),
+        (
+            CosineAnnealing(T_0=1, T_mult=3, minimum=0.2, start_epoch=1),
+            {0: 1, 1: 1, 1.5: 0.6, 2: 1, 3.5: 0.6, 5: 1, 9.5: 0.6},
+        ),
         (PolynomialDecay(epochs=4, power=1, minimum=0.2), {0: 1, 2: 0.6, 4: 0.2, 9: 0.2}),
         (StepDecay({1: 0.5, 3: 0.1}), {0: 1, 1: 0.5, 2.9: 0.5, 3: 0.05}),
-        (CyclicalLearningRate(0.5, 1, "triangular2"), {0: 0.5, 0.5: 0.75, 1: 1, 1.5: 0.75, 2: 0.5, 3: 0.75, 5: 0.625}),
+        (
+            CyclicalLearningRate(0.5, 1, "triangular2"),
+            {0: 0.5, 0.5: 0.75, 1: 1, 1.5: 0.75, 2: 0.5, 3: 0.75, 5: 0.625},
+        ),
         (LearningRateScaling(32, batch_size=128), {0: 4, 5: 4}),
         (LearningRateScaling(32, "sqrt", batch_size=128), {0: 2}),
     ],
@@ -74,7 +91,10 @@ def closed_form(epochs, steps, base=0.4):
     """Warm-up over two epochs times a cosine over six, at each step."""
     positions = [epoch + step / steps for epoch in epochs for step in range(steps)]
     warmup = [min(1.0, 0.1 + 0.9 * position / 2) for position in positions]
-    return [base * w * (1 + math.cos(math.pi * position / 6)) / 2 for w, position in zip(warmup, positions, strict=True)]
+    return [
+        base * w * (1 + math.cos(math.pi * position / 6)) / 2
+        for w, position in zip(warmup, positions, strict=True)
+    ]
 
 
 def two():
@@ -85,15 +105,21 @@ def test_the_rate_is_the_product_in_any_order():
     for callbacks in itertools.permutations(two()):
         rates, history = fit(build(), callbacks)
         np.testing.assert_allclose(rates, closed_form(range(6), 4), rtol=1e-6)
-        np.testing.assert_allclose(history["learning_rate"], closed_form(range(6), 4)[3::4], rtol=1e-6)
+        np.testing.assert_allclose(
+            history["learning_rate"], closed_form(range(6), 4)[3::4], rtol=1e-6
+        )
 
 
 def test_the_rate_follows_initial_epoch_not_the_iterations():
-    """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115, horovod#1921)."""
+    """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115,
+    horovod#1921).
+    """
     whole, resumed = build(), build()
     fit(whole, two())
     resumed.set_weights(whole.get_weights())
-    np.testing.assert_allclose(fit(resumed, two(), initial_epoch=3)[0], closed_form(range(3, 6), 4), rtol=1e-6)
+    np.testing.assert_allclose(
+        fit(resumed, two(), initial_epoch=3)[0], closed_form(range(3, 6), 4), rtol=1e-6
+    )
     np.testing.assert_allclose(fit(whole, two(), epochs=2)[0], closed_form(range(2), 4), rtol=1e-6)
 
 
@@ -108,7 +134,9 @@ def test_batches_of_one_update_have_one_rate(by_keras):
     if by_keras and not KERAS_3:
         pytest.skip("Keras 2 does not accumulate")
     optimizer = (
-        keras.optimizers.SGD(0.4, gradient_accumulation_steps=3) if by_keras else GradientAccumulation(keras.optimizers.SGD(0.4), 3)
+        keras.optimizers.SGD(0.4, gradient_accumulation_steps=3)
+        if by_keras
+        else GradientAccumulation(keras.optimizers.SGD(0.4), 3)
     )
     rates, _ = fit(build(optimizer), two(), steps=5)
     each = closed_form(range(6), 5)
@@ -130,7 +158,10 @@ def optimizers_with_rates_in_their_velocity():
 def test_momentum_correction(name, corrects):
     """Goyal et al., equation 10: v = m * rate / (rate before) * v + rate * g, where g is 1."""
     model = build(optimizers_with_rates_in_their_velocity()[name]())
-    callbacks = [StepDecay({2: 0.1, 4: 5.0}, momentum_correction=corrects), LearningRateWarmup(1, momentum_correction=corrects)]
+    callbacks = [
+        StepDecay({2: 0.1, 4: 5.0}, momentum_correction=corrects),
+        LearningRateWarmup(1, momentum_correction=corrects),
+    ]
     rates, _ = fit(model, callbacks)
     w = v = 0.0
     for step, rate in enumerate(rates):
@@ -157,7 +188,9 @@ def test_between_epochs_the_optimizer_holds_the_base(tmp_path):
 
     found, model = [], build()
     fit(model, [StepDecay({0: 0.5}), Between()], epochs=2)
-    assert [*found, float(np.array(model.optimizer.learning_rate))] == pytest.approx([0.4, 0.4, 0.4])
+    assert [*found, float(np.array(model.optimizer.learning_rate))] == pytest.approx(
+        [0.4, 0.4, 0.4]
+    )
 
 
 def test_keras_callbacks_change_the_base():
@@ -197,7 +230,11 @@ def test_the_batch_that_the_rate_is_scaled_by():
     x = np.ones((32, 2), "float32")
     dataset = tf.data.Dataset.from_tensor_slices((x, x[:, :1]))
     rates = Rates()
-    for data in ({"x": dataset.batch(16)}, {"x": x, "y": x[:, :1], "batch_size": 16}, {"x": Batches()}):
+    for data in (
+        {"x": dataset.batch(16)},
+        {"x": x, "y": x[:, :1], "batch_size": 16},
+        {"x": Batches()},
+    ):
         build(GradientAccumulation(keras.optimizers.SGD(0.1), 2)).fit(
             **data, shuffle=False, verbose=0, callbacks=[LearningRateScaling(8), rates]
         )

@@ -1,4 +1,6 @@
-"""A model with optimizers of its own, as a GAN has two: checkpoints and rollbacks must cover all of them."""
+"""A model with optimizers of its own, as a GAN has two: checkpoints and rollbacks must cover all of
+them.
+"""
 
 import tempfile
 
@@ -19,11 +21,16 @@ Y = X.sum(1, keepdims=True)
 
 
 class Pair(keras.Model):
-    """Each half has an optimizer: one is an attribute, one in a list. The second one takes its weights in another order."""
+    """Each half has an optimizer: one is an attribute, one in a list.
+
+    The second one takes its weights in another order.
+    """
 
     def __init__(self):
         super().__init__()
-        self.halves = [keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)]) for _ in range(2)]
+        self.halves = [
+            keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)]) for _ in range(2)
+        ]
         self.first, self.others = keras.optimizers.Adam(0.05), [keras.optimizers.Adagrad(0.1)]
         self(X)
         self.compile(self.compiled_with())
@@ -49,7 +56,9 @@ def train(strategy, *callbacks, x=X, y=Y, epochs=1, kind=Pair):
     keras.utils.set_random_seed(0)
     with strategy.scope():
         model = kind()
-    model.fit(x, y, batch_size=4, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        x, y, batch_size=4, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks)
+    )
     return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
 
@@ -59,10 +68,16 @@ def test_all_resume_from_a_checkpoint():
     with tempfile.TemporaryDirectory() as folder:  # rank 0's is the one that is used
         whole = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
         train(strategy, CheckpointAndResume(f"{folder}/halves"))
-        np.testing.assert_array_equal(train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), whole)
+        np.testing.assert_array_equal(
+            train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), whole
+        )
 
 
-@pytest.mark.parametrize("wrap", [lambda inner: inner, lambda inner: GlobalClip(inner, clipnorm=1.0)], ids=["plain", "wrapped"])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda inner: inner, lambda inner: GlobalClip(inner, clipnorm=1.0)],
+    ids=["plain", "wrapped"],
+)
 def test_the_compiled_one_may_train_a_part(wrap, tmp_path):
     class Partly(Pair):
         def compiled_with(self):
@@ -87,7 +102,9 @@ def test_one_may_scale_the_loss(tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Scaled, epochs=2))
 
 
-@pytest.mark.parametrize(("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"])
+@pytest.mark.parametrize(
+    ("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"]
+)
 def test_all_roll_back(every_steps, good_samples):
     strategy, broken = tfdist.HierarchicalStrategy(), X.copy()
     broken[8] = np.nan

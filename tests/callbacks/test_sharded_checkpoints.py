@@ -29,10 +29,19 @@ def test_sharded_weights_resume_replicated_and_the_reverse():
     options = {"data": shuffled, "settings": {"every_steps": 2}}
     for saver, loader in (("sharded", "replicated"), ("replicated", "sharded")):
         copy = snapshot(f"{saver} whole", saver, after_steps=4 + 3)
-        whole, expected = run(f"{saver} whole", 2, Shrink(), copy, strategy=HierarchicalStrategy(**modes[saver]), **options)
+        whole, expected = run(
+            f"{saver} whole",
+            2,
+            Shrink(),
+            copy,
+            strategy=HierarchicalStrategy(**modes[saver]),
+            **options,
+        )
         weights = whole.get_weights()
         assert any(pathlib.Path(saver).glob("*-step-*.shard")) == (saver == "sharded")
-        parts, history = run(saver, 2, Shrink(), strategy=HierarchicalStrategy(**modes[loader]), **options)
+        parts, history = run(
+            saver, 2, Shrink(), strategy=HierarchicalStrategy(**modes[loader]), **options
+        )
         assert history.epoch == [1]
         np.testing.assert_allclose(history.history["loss"], expected.history["loss"][1:], rtol=1e-5)
         for mine, theirs in zip(parts.get_weights(), weights, strict=True):
@@ -41,7 +50,9 @@ def test_sharded_weights_resume_replicated_and_the_reverse():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_accumulated_gradients_resume_with_sharded_weights():
-    """Preempted at an epoch's end with gradients pending, and then after an update that resuming replays."""
+    """Preempted at an epoch's end with gradients pending, and then after an update that resuming
+    replays.
+    """
     preempted(
         "run",
         [5, 2],
@@ -56,7 +67,12 @@ def test_a_pipeline_over_ranks_resumes():
     def train():
         strategy, model = over(2, optimizer=sgd())
         history = model.fit(
-            *some_data(24), batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=[CheckpointAndResume("run")]
+            *some_data(24),
+            batch_size=12,
+            epochs=2,
+            shuffle=False,
+            verbose=0,
+            callbacks=[CheckpointAndResume("run")],
         )
         if strategy.is_chief:
             pathlib.Path("run/epoch-000002.tfdist").unlink()

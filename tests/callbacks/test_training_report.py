@@ -50,7 +50,9 @@ def parts_of(row):
 
 
 def slow_batches(seconds):
-    """Batches, each of which takes so long to make: more than are read ahead before the first step."""
+    """Batches, each of which takes so long to make: more than are read ahead before the first
+    step.
+    """
 
     def sleep(x):
         time.sleep(seconds)
@@ -59,19 +61,27 @@ def slow_batches(seconds):
     def make(x, y):
         return tf.ensure_shape(tf.numpy_function(sleep, [x], tf.float32), x.shape), y
 
-    return tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True).map(make)
+    return (
+        tf.data.Dataset.from_tensor_slices(some_data(rows=192))
+        .batch(12, drop_remainder=True)
+        .map(make)
+    )
 
 
 def test_all_outputs_agree(tmp_path):
     optimizer = GradientAccumulation(keras.optimizers.SGD(0.1), 2)
-    report, _, history = fit(tmp_path / "run", optimizer=optimizer, callbacks=[LearningRateWarmup(2)])
+    report, _, history = fit(
+        tmp_path / "run", optimizer=optimizer, callbacks=[LearningRateWarmup(2)]
+    )
     found = scalars(tmp_path / "run")
     for name, values in history.items():
         np.testing.assert_allclose(found[name], values, rtol=1e-6)
     assert found["updates"] == [2, 4, 6]
     assert found["batch_size"] == [24, 24, 24]
     assert "val_mae" in found
-    np.testing.assert_allclose(np.add(found["compute_s"], found["input_s"]), found["step_s"], rtol=1e-5)
+    np.testing.assert_allclose(
+        np.add(found["compute_s"], found["input_s"]), found["step_s"], rtol=1e-5
+    )
     assert min(found["step_s"]) > 0
     page = (tmp_path / "run" / "report.html").read_text()
     image = base64.b64decode(re.search(r"base64,([^\"]+)", page)[1])
@@ -87,11 +97,20 @@ def test_all_outputs_agree(tmp_path):
 
 def test_a_schedule_and_other_strategies(tmp_path):
     optimizer = keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.1, 4, 0.5))
-    fit(tmp_path, tf.distribute.MirroredStrategy(["CPU:0"]), optimizer=optimizer, validation_data=None)
+    fit(
+        tmp_path,
+        tf.distribute.MirroredStrategy(["CPU:0"]),
+        optimizer=optimizer,
+        validation_data=None,
+    )
     assert scalars(tmp_path)["handed_bytes"] == [0, 0, 0]
     assert scalars(tmp_path)["compute_s"] == scalars(tmp_path)["step_s"]
     assert "input_s" not in scalars(tmp_path)
-    np.testing.assert_allclose(scalars(tmp_path)["learning_rate"], [0.1 * 0.5 ** (step / 4) for step in (4, 8, 12)], rtol=1e-6)
+    np.testing.assert_allclose(
+        scalars(tmp_path)["learning_rate"],
+        [0.1 * 0.5 ** (step / 4) for step in (4, 8, 12)],
+        rtol=1e-6,
+    )
 
 
 class SlowStart(keras.callbacks.Callback):
@@ -112,7 +131,9 @@ class Asking(keras.callbacks.Callback):
 
     def on_epoch_begin(self, epoch, logs=None):
         if epoch:
-            self.found = urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics").read().decode()
+            self.found = (
+                urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics").read().decode()
+            )
 
 
 def test_prometheus_is_served_while_training(tmp_path):
@@ -121,7 +142,13 @@ def test_prometheus_is_served_while_training(tmp_path):
     model = mlp()
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(0.1), initial_scale=8)
     model.compile(optimizer, "mse")
-    model.fit(*some_data(rows=48), batch_size=12, epochs=2, verbose=0, callbacks=[asking, TrainingReport(tmp_path, port)])
+    model.fit(
+        *some_data(rows=48),
+        batch_size=12,
+        epochs=2,
+        verbose=0,
+        callbacks=[asking, TrainingReport(tmp_path, port)],
+    )
     found = dict(re.findall(r"^tfdist_(\w+) (\S+)$", asking.found, re.MULTILINE))
     assert float(found["loss_scale"]) == 8
     assert float(found["rows_per_second"]) == pytest.approx(12 / float(found["step_seconds"]))
@@ -130,7 +157,11 @@ def test_prometheus_is_served_while_training(tmp_path):
 
 
 def test_panels():
-    assert panels_of(["a", "val_a", "wire_s", "b"]) == [("a", ["a", "val_a"]), ("step time (s)", ["wire_s"]), ("b", ["b"])]
+    assert panels_of(["a", "val_a", "wire_s", "b"]) == [
+        ("a", ["a", "val_a"]),
+        ("step time (s)", ["wire_s"]),
+        ("b", ["b"]),
+    ]
 
 
 def test_without_matplotlib(tmp_path, monkeypatch):
@@ -158,7 +189,9 @@ def test_parts_of_a_step():
     strategy = HierarchicalStrategy()
     folder = pathlib.Path(os.getcwd()) / f"rank{strategy.rank}"
     slow = [SlowRank()] if strategy.rank == 1 else []
-    report, model, _ = fit(folder, strategy, callbacks=[*slow, LateAfterEpoch()], epochs=2, validation_data=None)
+    report, model, _ = fit(
+        folder, strategy, callbacks=[*slow, LateAfterEpoch()], epochs=2, validation_data=None
+    )
     assert (folder / "report.html").exists() == strategy.is_chief
     last = report.get_state()["rows"][-1]
     assert parts_of(last) == pytest.approx(last["step_s"])
@@ -203,10 +236,14 @@ def test_slow_input_is_reported():
     assert re.match(r"Training waits for its input: \d\d% of a step in epoch 1\.", lines[0])
     assert input_advice(last) in pathlib.Path("slow", "report.html").read_text()
     # Batches to validate on are no part of a step.
-    gc.disable()  # a full collection after tracing takes 0.1 s, which would count as input if it began in a read
+    # A full collection after tracing takes 0.1 s, which would count as input if it began in a read.
+    gc.disable()
     report = TrainingReport("fast")
-    fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)  # a call of Python takes 2 ms
-    fit_batches(HierarchicalStrategy(), fast, [SlowStep(), report], validation_data=slow_batches(0.05))
+    # A call of Python takes 2 ms.
+    fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)
+    fit_batches(
+        HierarchicalStrategy(), fast, [SlowStep(), report], validation_data=slow_batches(0.05)
+    )
     assert report.get_state()["rows"][-1]["input_s"] < 0.003
     assert len(lines) == 1
     assert "waits for its input" not in pathlib.Path("fast", "report.html").read_text()

@@ -35,15 +35,25 @@ def test_each_backend_is_tried(launcher, backend, clean_environ, tmp_path):
     script.write_text(forked("from tfdist.cli.probe import main; main()"))
     trial = try_launcher(launcher, Job(2, (), (str(script),)), 120)
     assert not trial.error
-    assert (trial.found["engine"], trial.found["ranks"], trial.found["sum_is_right"]) == (backend, 2, True)
-    assert trial.found["bytes_per_s"] == pytest.approx(trial.found["sum_bytes"] / trial.found["sum_s"])
+    assert (trial.found["engine"], trial.found["ranks"], trial.found["sum_is_right"]) == (
+        backend,
+        2,
+        True,
+    )
+    assert trial.found["bytes_per_s"] == pytest.approx(
+        trial.found["sum_bytes"] / trial.found["sum_s"]
+    )
     assert trial.found["sums_by"].startswith(("Open MPI", "Gloo"))
 
 
 @pytest.mark.parametrize(
     ("argv", "timeout_s", "error"),
     [
-        (("-c", "import nothing_of_this_name"), 60, "ModuleNotFoundError: No module named 'nothing_of_this_name'"),
+        (
+            ("-c", "import nothing_of_this_name"),
+            60,
+            "ModuleNotFoundError: No module named 'nothing_of_this_name'",
+        ),
         (("-c", "import time; time.sleep(60)"), 2, "after 2 s"),
         (("-c", "print('no answer')"), 60, "no answer"),
     ],
@@ -71,7 +81,12 @@ def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
 
 def test_one_rank_alone():
     found = probe(create_communicator("local"))
-    assert (found["ranks"], found["sum_is_right"], found["sums_by"], found["bytes_per_s"]) == (1, True, "nothing", 0)
+    assert (found["ranks"], found["sum_is_right"], found["sums_by"], found["bytes_per_s"]) == (
+        1,
+        True,
+        "nothing",
+        0,
+    )
 
 
 def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
@@ -83,7 +98,11 @@ def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
 
 def test_a_wrong_all_reduce_is_detected(monkeypatch):
     communicator = create_communicator("local")
-    monkeypatch.setattr(communicator.backend, "all_reduce", lambda tensors, name: [tensor + 1e-3 for tensor in tensors])
+    monkeypatch.setattr(
+        communicator.backend,
+        "all_reduce",
+        lambda tensors, name: [tensor + 1e-3 for tensor in tensors],
+    )
     assert not probe(communicator)["sum_is_right"]
 
 
@@ -93,9 +112,21 @@ def test_a_host_whose_name_has_no_address(tmp_path):
     if os.geteuid() != 0 or shutil.which("unshare") is None:
         pytest.skip("a private host name needs root and unshare")
     program = forked("from tfdist.comm.backends.horovod.backend import connect; connect(None)")
-    argv = ["unshare", "--uts", "sh", "-c", 'hostname no-such-name; exec "$@"', "sh", sys.executable, "-c", program]
+    argv = [
+        "unshare",
+        "--uts",
+        "sh",
+        "-c",
+        'hostname no-such-name; exec "$@"',
+        "sh",
+        sys.executable,
+        "-c",
+        program,
+    ]
     environ = launch_environ(tmp_path) | {"HOROVOD_CONTROLLER": "gloo"}
-    result = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=100, check=False)
+    result = subprocess.run(
+        argv, env=environ, capture_output=True, text=True, timeout=100, check=False
+    )
     assert result.returncode == 1
     assert re.search("Error: .*Gloo.*/etc/hosts.*no-such-name", result.stderr), result.stderr
 
@@ -154,7 +185,9 @@ def full_answer():
 
 
 def test_json_and_the_exit_code(monkeypatch):
-    good = facts(trials=(Trial("mpirun", 1.0, full_answer()), Trial("horovodrun", 1.0, full_answer())))
+    good = facts(
+        trials=(Trial("mpirun", 1.0, full_answer()), Trial("horovodrun", 1.0, full_answer()))
+    )
     result = show(monkeypatch, good, "--json")
     assert result.exit_code == 0
     data = json.loads(result.stdout)

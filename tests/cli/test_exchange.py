@@ -7,4 +7,7 @@ from tfdist.comm.backends.communicator import create_communicator
 def test_all_ranks_measure_the_same_exchange_time():
     found_s = measure_exchange(0.005)
     assert 0 <= found_s < 1
-    assert create_communicator().control.broadcast_bytes(str(found_s).encode()) == str(found_s).encode()
+    assert (
+        create_communicator().control.broadcast_bytes(str(found_s).encode())
+        == str(found_s).encode()
+    )

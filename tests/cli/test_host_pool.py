@@ -45,7 +45,9 @@ def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog
         ("exit 3", 4, 2, ((), 4)),  # on this machine
     ],
 )
-def test_the_first_workers_start_on_discovered_hosts(tmp_path, text, processes, min_processes, found):
+def test_the_first_workers_start_on_discovered_hosts(
+    tmp_path, text, processes, min_processes, found
+):
     script = tmp_path / "hosts.sh"
     script.touch(0o755)
     script.write_text(f"#!/bin/sh\n{text}\n")

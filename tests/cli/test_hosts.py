@@ -11,14 +11,30 @@ from tfdist.cli.text import decode
 from tfdist.errors import InvalidArgumentError
 
 
-@pytest.mark.parametrize("line", ["a SLOTS=2", "a\tslots = 2", "a: 2", "a : 2", "a\xa02", "a cpu=2 max-slots=4 port=22", "a\rA"])
+@pytest.mark.parametrize(
+    "line",
+    ["a SLOTS=2", "a\tslots = 2", "a: 2", "a : 2", "a\xa02", "a cpu=2 max-slots=4 port=22", "a\rA"],
+)
 def test_spellings_and_encodings(line):
     for encoding in ("utf-8-sig", "utf-16", "utf-16-le", "latin-1"):
         data = f"{line} # café\r\nLOCALHOST\r\n2001:DB8::1 slots=3".encode(encoding)
         assert read_hostfile(decode(data))[::2] == ("a:2", "[2001:db8::1]:3")
 
 
-@pytest.mark.parametrize("line", ["a slot=2", "a slots 2", "a slots=", "a slots=0", "a -2", "a:2 slots=3", "slots=2", "a b", "2"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "a slot=2",
+        "a slots 2",
+        "a slots=",
+        "a slots=0",
+        "a -2",
+        "a:2 slots=3",
+        "slots=2",
+        "a b",
+        "2",
+    ],
+)
 def test_a_wrong_line_is_named(line):
     with refused(InvalidArgumentError, file="hosts", line=2, text=line):
         read_hostfile(f"b\n{line}", "hosts")
@@ -26,7 +42,14 @@ def test_a_wrong_line_is_named(line):
 
 @pytest.mark.parametrize(
     "line",
-    ["a:2 // c", "a /* c */ 2", "/* c # d\ne */ a:2", "a:2 # /* \u2028c", "a:2 binding=user:0,1", "a 2 all.q@a <NULL>"],
+    [
+        "a:2 // c",
+        "a /* c */ 2",
+        "/* c # d\ne */ a:2",
+        "a:2 # /* \u2028c",
+        "a:2 binding=user:0,1",
+        "a 2 all.q@a <NULL>",
+    ],
 )
 def test_files_of_open_mpi_mpich_and_grid_engine(line):
     assert read_hostfile(f"{line}\nb binding=user:0,2 # */") == ("a:2", "b")
@@ -40,5 +63,7 @@ def test_a_host_that_is_discovered_twice_counts_once():
 
 @pytest.mark.parametrize("launcher", ["mpirun", "horovodrun", "tensorflow"])
 def test_launchers_get_clean_hosts(launcher):
-    output = run("--json", "--launcher", launcher, "-H", "a, b: 2", "-H", "LOCALHOST", "x.py").output
+    output = run(
+        "--json", "--launcher", launcher, "-H", "a, b: 2", "-H", "LOCALHOST", "x.py"
+    ).output
     assert "a:1,b:2,localhost:1" in json.loads(output)["command"]

@@ -4,7 +4,12 @@ import pytest
 
 from tfdist.cli.output import encode_failure, Output, summarize
 
-BOX = "-" * 74 + "\nprterun detected that one or more processes exited with non-zero status\n" + "-" * 74 + "\n"
+BOX = (
+    "-" * 74
+    + "\nprterun detected that one or more processes exited with non-zero status\n"
+    + "-" * 74
+    + "\n"
+)
 
 
 def shown(launcher, *pieces):
@@ -19,11 +24,16 @@ def shown(launcher, *pieces):
         ("mpirun", ["a\n" + BOX + "b\n"], "a\nb\n"),
         ("mpirun", ["--", "help\n"], "--help\n"),
         ("mpirun", ["- one\n", "no end"], "- one\nno end"),
-        ("mpirun", ["-" * 80 + "\n", "epoch 1\n", "-" * 80], "-" * 80 + "\nepoch 1\n" + "-" * 80),  # a script's own rule
+        # A script's own rule.
+        ("mpirun", ["-" * 80 + "\n", "epoch 1\n", "-" * 80], "-" * 80 + "\nepoch 1\n" + "-" * 80),
         ("mpirun", ["-" * 80 + "\n" + "-" * 80 + "\n"], 2 * ("-" * 80 + "\n")),
         ("horovodrun", ["[0]<stdout>:a\n[0]<std", "out>:b\n"], "a\nb\n"),
         ("horovodrun", ["[1,0]<stdout>:a\nno prefix\n"], "a\nno prefix\n"),  # over MPI
-        ("horovodrun", ["[0]<stderr>:a\nTraceback (most recent call last):\nRuntimeError: Horovod detected\n"], "a\n"),
+        (
+            "horovodrun",
+            ["[0]<stderr>:a\nTraceback (most recent call last):\nRuntimeError: Horovod detected\n"],
+            "a\n",
+        ),
     ],
 )
 def test_filtering(launcher, pieces, text):
@@ -36,7 +46,9 @@ def test_a_line_is_shown_before_it_ends():
 
 def test_the_launchers_messages_are_recorded():
     assert "".join(shown("mpirun", BOX)[1].launcher_lines) == BOX
-    assert shown("horovodrun", "Traceback (most recent call last):\n", "x\n")[1].launcher_lines[1:] == ["x\n"]
+    assert shown("horovodrun", "Traceback (most recent call last):\n", "x\n")[1].launcher_lines[
+        1:
+    ] == ["x\n"]
 
 
 @pytest.mark.parametrize("launcher", ["mpirun", "horovodrun"])

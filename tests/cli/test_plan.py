@@ -32,14 +32,24 @@ def run(*argv):
 
 
 def test_a_table(files):
-    result = run("plan", files / "model.json", "--network", files / "network.json", "--max-devices", 16)
+    result = run(
+        "plan", files / "model.json", "--network", files / "network.json", "--max-devices", 16
+    )
     assert result.exit_code == 0, result.output
     assert "3 gradients, 8 MB" in " ".join(result.output.split())
     assert "across hosts: 100 us, 100 MB/s" in result.output
 
 
 def test_json_and_a_plot(files):
-    argv = ["--network", files / "network.json", "--max-devices", 64, "--json", "--plot", files / "plan.png"]
+    argv = [
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        64,
+        "--json",
+        "--plot",
+        files / "plan.png",
+    ]
     result = run("plan", files / "model.json", *argv, "--save-network", files / "again.json")
     assert result.exit_code == 0, result.output
     found = json.loads(result.output)
@@ -51,7 +61,16 @@ def test_json_and_a_plot(files):
 
 
 def test_the_cost_of_failures(files):
-    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 64, "--mtbf-h", 1000]
+    argv = [
+        "plan",
+        files / "model.json",
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        64,
+        "--mtbf-h",
+        1000,
+    ]
     text = " ".join(run(*argv).output.split())
     assert "ranks" in text
     assert "16 │ 0.38 │ 35.2 min │ 1 %" in text
@@ -60,20 +79,44 @@ def test_the_cost_of_failures(files):
 
 
 def test_sync_policies(files):
-    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--sync", "--step-s", 0.04]
+    argv = [
+        "plan",
+        files / "model.json",
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        4,
+        "--sync",
+        "--step-s",
+        0.04,
+    ]
     text = " ".join(run(*argv, "--spread-s", 0).output.split())
     assert "LocalSGD(8)" in text
     found = json.loads(run(*argv, "--json").output)["sync"]["4"]
-    assert found["every step"]["sent_bytes"] == 50 * found["DiLoCo(50)"]["sent_bytes"] == 2 * 8_004_400 * 3 / 4
+    assert (
+        found["every step"]["sent_bytes"]
+        == 50 * found["DiLoCo(50)"]["sent_bytes"]
+        == 2 * 8_004_400 * 3 / 4
+    )
     assert found["DiLoCo(50)"]["step_s"] < found["every step"]["step_s"]
 
 
 def test_advice(files):
-    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
+    argv = [
+        "plan",
+        files / "model.json",
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        4,
+        "--advise",
+    ]
     text = " ".join(run(*argv, "--step-s", 10).output.split())
     assert "Best: the default settings, 1" in text
     assert "3 ms per exchange is assumed" in text
-    assert "Nothing fits into this memory" in " ".join(run(*argv, "--memory-gb", 0.001).output.split())
+    assert "Nothing fits into this memory" in " ".join(
+        run(*argv, "--memory-gb", 0.001).output.split()
+    )
     printed = json.loads(run(*argv, "--step-s", 0.001, "--devices-per-host", 1, "--json").output)
     assert any(remark.startswith("Best: tfdist.distribute(sync=") for remark in printed["said"])
     found = printed["advice"]
@@ -86,17 +129,29 @@ def test_advice(files):
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["NoModel", "--network", "network.json"], "with sizes in bytes. Received: model='NoModel'."),
+        (
+            ["NoModel", "--network", "network.json"],
+            "with sizes in bytes. Received: model='NoModel'.",
+        ),
         (["resnet5", "--network", "network.json"], "Did you mean ResNet50"),
-        (["missing.keras", "--network", "network.json"], "There is no such file. Received: model='missing.keras'"),
-        (["missing.json", "--network", "network.json"], "There is no such file. Received: model='missing.json'"),
+        (
+            ["missing.keras", "--network", "network.json"],
+            "There is no such file. Received: model='missing.keras'",
+        ),
+        (
+            ["missing.json", "--network", "network.json"],
+            "There is no such file. Received: model='missing.json'",
+        ),
         (["network.json", "--network", "network.json"], "). Received: model='network.json'"),
         (["none.json", "--network", "network.json"], "(it is empty). Received: model='none.json'"),
         (["model.json", "--plot", "no/plan.png"], "an existing directory"),
         (["model.txt"], "with sizes in bytes. Received: model='model.txt'."),
         (["model.json", "--hosts", "4"], "--advise. Received: options=['--hosts']"),
         (["broken.keras", "--network", "network.json"], "Keras cannot load this model"),
-        (["model.json", "--network", "missing.json"], "--save-network writes one. Received: network='missing.json'"),
+        (
+            ["model.json", "--network", "missing.json"],
+            "--save-network writes one. Received: network='missing.json'",
+        ),
         (["model.json", "--network", "model.json"], "Received: network=[4000, 8000000, 400]"),
         (["model.json", "--network", "broken.keras"], "). Received: network='broken.keras'"),
         (["model.json", "--devices-per-host", "100000"], "should be less than or equal to 4096"),
@@ -122,17 +177,33 @@ def test_a_single_process_reports_its_assumed_network(files):
 def test_layouts_of_pipelines(files):
     import keras
 
-    keras.Sequential([keras.Input((8,)), *(keras.layers.Dense(8) for _ in range(4))]).save(files / "model.keras")
-    argv = ["--network", files / "network.json", "--pipeline", "--batch-size", 64, "--devices-per-host", 2, "--max-devices", 2]
+    keras.Sequential([keras.Input((8,)), *(keras.layers.Dense(8) for _ in range(4))]).save(
+        files / "model.keras"
+    )
+    argv = [
+        "--network",
+        files / "network.json",
+        "--pipeline",
+        "--batch-size",
+        64,
+        "--devices-per-host",
+        2,
+        "--max-devices",
+        2,
+    ]
     result = run("plan", files / "model.keras", *argv, "--step-s", 8, "--json")
     assert result.exit_code == 0, result.output
     layouts = json.loads(result.output)["layouts"]
     assert [(each["pipelines"], each["stages"]) for each in layouts] == [(4, 1), (2, 2), (1, 4)]
-    assert min(each["step_s"] for each in layouts) > 1  # by --step-s; this model itself takes milliseconds
+    # By --step-s; this model itself takes milliseconds.
+    assert min(each["step_s"] for each in layouts) > 1
     text = run("plan", files / "model.keras", *argv).output
     assert "Best: " in text
     assert "predicted ms" not in text  # the all-reduce table was not asked for
-    for given, message in ((["model.json"], "has no layers to run"), (["model.keras", "--hosts", 200], "batch_size=64, ranks=400")):
+    for given, message in (
+        (["model.json"], "has no layers to run"),
+        (["model.keras", "--hosts", 200], "batch_size=64, ranks=400"),
+    ):
         result = run("plan", files / given[0], *given[1:], *argv)
         assert result.exit_code == 2
         assert message in " ".join(result.output.replace("│", "").split())
@@ -145,7 +216,9 @@ def test_model_names_are_case_insensitive():
 def test_the_gradients_of_a_model(tmp_path):
     import keras
 
-    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(5), keras.layers.BatchNormalization()])
+    model = keras.Sequential(
+        [keras.Input((3,)), keras.layers.Dense(5), keras.layers.BatchNormalization()]
+    )
     model.save(tmp_path / "model.keras")
     assert gradient_bytes(gradient_shapes(str(tmp_path / "model.keras"))) == [60, 20, 20, 20]
 
@@ -158,29 +231,53 @@ def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     assert 1e-7 < network.inside.latency_s < 0.05
     assert 1e6 < network.inside.bytes_per_s < 1e12
     assert 1e7 < network.add_bytes_per_s < 1e13
-    values = np.array([[network.inside.latency_s, network.inside.bytes_per_s, network.add_bytes_per_s]])
+    values = np.array(
+        [[network.inside.latency_s, network.inside.bytes_per_s, network.add_bytes_per_s]]
+    )
     assert (np.diff(communicator.control.all_gather_array(values), axis=0) == 0).all()
 
 
 def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(files):
     argv = ["plan", files / "model.json", "--max-devices", 4]
     run(*argv, "--save-network", files / "ours.json")
-    assert "10 Gbit/s between hosts is assumed" in run(*argv, "--network", files / "ours.json").output
+    assert (
+        "10 Gbit/s between hosts is assumed" in run(*argv, "--network", files / "ours.json").output
+    )
     text = run(*argv, "--network", files / "ours.json", "--gbit-per-s", 0.1).output
     assert "12 MB/s" in text
     assert "is assumed" not in text
 
 
 def test_settings_that_exceed_the_memory_are_listed(files):
-    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 4, "--advise"]
-    text = " ".join(run(*argv, "--devices-per-host", 1, "--step-s", 0.01, "--memory-gb", 0.035).output.split())
-    assert "Too large for 0.035 GB per host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in text
+    argv = [
+        "plan",
+        files / "model.json",
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        4,
+        "--advise",
+    ]
+    text = " ".join(
+        run(*argv, "--devices-per-host", 1, "--step-s", 0.01, "--memory-gb", 0.035).output.split()
+    )
+    assert (
+        "Too large for 0.035 GB per host: compression='int8', sync=tfdist.sync.LocalSGD(8)" in text
+    )
     assert "PowerSGD is left out" in text
 
 
 @pytest.mark.parametrize(("name", "number"), [("model.json", "4000"), ("network.json", "0.0001")])
 def test_encodings_and_wrong_numbers(files, name, number):
-    argv = ["plan", files / "model.json", "--network", files / "network.json", "--max-devices", 2, "--json"]
+    argv = [
+        "plan",
+        files / "model.json",
+        "--network",
+        files / "network.json",
+        "--max-devices",
+        2,
+        "--json",
+    ]
     text, clean = (files / name).read_text(), json.loads(run(*argv).output)
     for encoding in ("utf-8-sig", "utf-16"):
         (files / name).write_text(text, encoding)
@@ -190,7 +287,9 @@ def test_encodings_and_wrong_numbers(files, name, number):
         assert run(*argv).exit_code == 2
 
 
-@pytest.mark.parametrize("wrong", [-1, "1", float("nan"), True, 10**400], ids=lambda value: repr(value)[:5])
+@pytest.mark.parametrize(
+    "wrong", [-1, "1", float("nan"), True, 10**400], ids=lambda value: repr(value)[:5]
+)
 def test_a_wrong_overhead_in_a_saved_network(files, wrong):
     (files / "network.json").write_text(json.dumps({**NETWORK, "exchange_s": wrong}))
     result = run("plan", files / "model.json", "--network", files / "network.json")
@@ -205,7 +304,19 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
     is_first = create_communicator().control.rank == 0
     with tempfile.TemporaryDirectory() as folder:
         model, saved = pathlib.Path(folder, "model.keras"), pathlib.Path(folder, "ours.json")
-        argv = ["plan", model, "--advise", "--max-devices", 2, "--step-s", 0.002, "--gbit-per-s", 0.001, "--slots", 1]
+        argv = [
+            "plan",
+            model,
+            "--advise",
+            "--max-devices",
+            2,
+            "--step-s",
+            0.002,
+            "--gbit-per-s",
+            0.001,
+            "--slots",
+            1,
+        ]
         model.write_text("no model")
         assert run(*argv).exit_code == (2 if is_first else 0)  # and no rank is left waiting
         keras.Sequential([keras.Input((128,)), keras.layers.Dense(256)]).save(model)
@@ -213,7 +324,14 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
         assert result.exit_code == 0, result.exception
         if is_first:
             found = json.loads(result.stdout)["advice"]
-            assert list(found["compressions"]) == ["none", "bf16", "fp16", "int8", "powersgd", "dgc"]
+            assert list(found["compressions"]) == [
+                "none",
+                "bf16",
+                "fp16",
+                "int8",
+                "powersgd",
+                "dgc",
+            ]
             assert found["job"]["exchange_s"] == json.loads(saved.read_text())["exchange_s"]
             text = run(*argv, "--network", saved, "--devices-per-host", 1).output
             assert "per exchange was measured" in text
@@ -221,7 +339,9 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
             assert "…" not in text
 
 
-def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infinitely_fast(monkeypatch):
+def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infinitely_fast(
+    monkeypatch,
+):
     times_s = iter([0.006, 0.004])
     monkeypatch.setattr(measure, "_exchange", lambda *_: None)
     monkeypatch.setattr(measure, "_slowest_s", lambda *_: next(times_s))

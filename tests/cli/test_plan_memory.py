@@ -32,7 +32,10 @@ def plan(tmp_path, monkeypatch):
         ("--memory-gb 32", "fits on CPUs: tfdist.distribute(),"),
         ("--memory-gb 8", "fits on CPUs: tfdist.distribute(shard_weights='hosts')"),
         ("--device-memory-gb 4", "fits on GPUs: tfdist.distribute(shard_optimizer='hosts')"),
-        ("--device-memory-gb 0.4", "With 16 or more ranks, tfdist.distribute(shard_weights=True) would fit"),
+        (
+            "--device-memory-gb 0.4",
+            "With 16 or more ranks, tfdist.distribute(shard_weights=True) would fit",
+        ),
         ("--device-memory-gb 1 --memory-gb 1", "nor would sharding over 4096 ranks"),
     ],
 )
@@ -45,10 +48,17 @@ def test_the_verdict(plan, limits, verdict):
 
 
 def test_a_file_with_nested_frozen_shared_and_sparse_layers(plan):
-    shared, tokens = keras.layers.Dense(8, use_bias=False), keras.Input((None,), dtype="int32", name="tokens")
+    shared, tokens = (
+        keras.layers.Dense(8, use_bias=False),
+        keras.Input((None,), dtype="int32", name="tokens"),
+    )
     frozen = keras.Sequential([keras.Input((None, 8)), keras.layers.Dense(8, trainable=False)])
-    keras.Model({"tokens": tokens}, shared(frozen(shared(keras.layers.Embedding(1000, 8)(tokens))))).save("model.keras")
-    found = json.loads(plan("model.keras --memory --sequence-length 5 --batch-size 16 --slots 1 --json"))
+    keras.Model(
+        {"tokens": tokens}, shared(frozen(shared(keras.layers.Embedding(1000, 8)(tokens))))
+    ).save("model.keras")
+    found = json.loads(
+        plan("model.keras --memory --sequence-length 5 --batch-size 16 --slots 1 --json")
+    )
     parts = found["memory"]["options"][0]["step_bytes"]
     assert parts["weights"] == 4 * (8000 + 64 + 72)
     assert parts["optimizer_state"] == found["gradient_bytes"] == 4 * (8000 + 64)
@@ -67,7 +77,9 @@ def test_wrong_options(plan):
 
 @pytest.mark.parametrize("batch_size", [None, 1, 4])
 def test_the_benchmarks_model_is_traced_as_its_test_describes_it(batch_size):
-    model = keras.Sequential([keras.Input((16,), batch_size), *(keras.layers.Dense(16, "tanh") for _ in range(3))])
+    model = keras.Sequential(
+        [keras.Input((16,), batch_size), *(keras.layers.Dense(16, "tanh") for _ in range(3))]
+    )
     layers, remarks = layers_of(model)
     assert (len(layers), options(layers), remarks) == (3, options(dense(3, 16)), [])
     model.layers[0].trainable = model.layers[1].trainable = False
@@ -76,7 +88,11 @@ def test_the_benchmarks_model_is_traced_as_its_test_describes_it(batch_size):
 
 @pytest.mark.skipif(not hasattr(keras.layers.Dense, "enable_lora"), reason="Keras 2 has no LoRA")
 def test_lora_saves_its_merged_kernel_whatever_the_batch_size():
-    layers, _ = layers_of(keras.Sequential([keras.Input((16,)), *(keras.layers.Dense(16, lora_rank=2) for _ in range(2))]))
+    layers, _ = layers_of(
+        keras.Sequential(
+            [keras.Input((16,)), *(keras.layers.Dense(16, lora_rank=2) for _ in range(2))]
+        )
+    )
     assert [each.shape for each in weights_of(layers) if not each.is_trainable] == [(16, 16)] * 2
     assert Size(4 * 16 * 16, 0) in layers[1].saved
 
@@ -87,6 +103,11 @@ def test_what_cannot_be_counted_is_reported():
 
 
 def test_mixed_precision_saves_cast_weights_unless_they_are_sharded():
-    model = keras.Sequential([keras.Input((128,)), *(keras.layers.Dense(128, dtype="mixed_bfloat16") for _ in range(2))])
+    model = keras.Sequential(
+        [keras.Input((128,)), *(keras.layers.Dense(128, dtype="mixed_bfloat16") for _ in range(2))]
+    )
     found = options(layers_of(model)[0], batch_size=1024)
-    assert found[""].step_bytes.activations - found["shard_weights=True"].step_bytes.activations == 2 * 128**2
+    assert (
+        found[""].step_bytes.activations - found["shard_weights=True"].step_bytes.activations
+        == 2 * 128**2
+    )

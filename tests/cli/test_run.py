@@ -32,12 +32,18 @@ def test_the_command_is_shown_and_not_started():
     assert result.exit_code == 0
     assert "-m tfdist.cli.rank" in result.output
     assert "absent.py --epochs 3\n" in result.output
-    assert "--job=mpirun,all,25" in run("-np", "2", "--launcher", "mpirun", "--all-output", "--dry-run", "absent.py").output
+    assert (
+        "--job=mpirun,all,25"
+        in run("-np", "2", "--launcher", "mpirun", "--all-output", "--dry-run", "absent.py").output
+    )
 
 
 def test_processes_that_share_few_cores_are_called_a_test(monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 4)
-    assert "2 processes share the 4 cores" in run("-np", "2", "--launcher", "mpirun", "--dry-run", "x.py").output
+    assert (
+        "2 processes share the 4 cores"
+        in run("-np", "2", "--launcher", "mpirun", "--dry-run", "x.py").output
+    )
     assert "share" not in run("-H", "a,b", "--launcher", "mpirun", "--dry-run", "x.py").output
 
 
@@ -66,14 +72,35 @@ def test_json(monkeypatch):
 
 
 def test_a_module_and_its_arguments():
-    argv = ["--all-output", "--launcher", "horovodrun", "-np", "2", "-m", "package.train", "--epochs", "3"]
+    argv = [
+        "--all-output",
+        "--launcher",
+        "horovodrun",
+        "-np",
+        "2",
+        "-m",
+        "package.train",
+        "--epochs",
+        "3",
+    ]
     data = json.loads(run("--json", *argv).output)
-    assert data["command"][-6:] == ["--job=horovodrun,all,25", sys.executable, "-m", "package.train", "--epochs", "3"]
+    assert data["command"][-6:] == [
+        "--job=horovodrun,all,25",
+        sys.executable,
+        "-m",
+        "package.train",
+        "--epochs",
+        "3",
+    ]
 
 
 def test_hosts_of_a_file(tmp_path):
     (tmp_path / "hosts").write_text("a slots=2\nb slots=1\n")
-    data = json.loads(run("--launcher", "horovodrun", "--hostfile", str(tmp_path / "hosts"), "--json", "x.py").output)
+    data = json.loads(
+        run(
+            "--launcher", "horovodrun", "--hostfile", str(tmp_path / "hosts"), "--json", "x.py"
+        ).output
+    )
     assert data["processes"] == 3
     assert "a:2,b:1" in data["command"]
 
@@ -87,7 +114,10 @@ def test_hosts_of_a_file(tmp_path):
         (("-np", "3", "-H", "a:1", "x.py"), "only 1 slots"),
         (("--min-np", "1", "--max-np", "4", "-H", "a,b", "x.py"), "only 2 slots"),
         (("-n", "2", "--launcher", "mpirun", "nowhere.py"), "There is no such script: nowhere.py"),
-        (("--launcher", "none", "./nowhere"), "./nowhere cannot be started: No such file or directory"),
+        (
+            ("--launcher", "none", "./nowhere"),
+            "./nowhere cannot be started: No such file or directory",
+        ),
         (("--hostfile", os.devnull, "x.py"), "names no host"),
         (("--hostfile", os.devnull, "-H", "a", "x.py"), "either -H or --hostfile"),
         (("-np", "100000", "x.py"), "at most 1024 processes"),
@@ -106,8 +136,14 @@ def test_a_script_runs_on_two_ranks(tmp_path):
     skip_unless_installed("mpi")
     (tmp_path / "script.py").write_text(SCRIPT)
     argv = [*TFDIST, "run", "--launcher", "mpirun", "-np", "2", "script.py", "--epochs", "3"]
-    environ = {name: value for name, value in launch_environ(tmp_path).items() if not name.startswith("OMPI_")}
-    result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    environ = {
+        name: value
+        for name, value in launch_environ(tmp_path).items()
+        if not name.startswith("OMPI_")
+    }
+    result = subprocess.run(
+        argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False
+    )
     assert result.returncode == 0, result.stderr
     assert "RESULT 2 ['--epochs', '3']" in result.stdout
     assert "Rank 1 has waited 60 s" in result.stderr
@@ -132,8 +168,16 @@ raise ValueError("of rank 1")
 @pytest.mark.parametrize(
     ("launcher", "how", "expected"),
     [
-        ("mpirun", "one", ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"]),
-        ("horovodrun", "one", ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"]),
+        (
+            "mpirun",
+            "one",
+            ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"],
+        ),
+        (
+            "horovodrun",
+            "one",
+            ["ended with code 1. Its last output:", "hello of rank 1", "ValueError: of rank 1"],
+        ),
         ("mpirun", "killed", ["was killed by SIGKILL. Its last output:", "hello of rank 1"]),
         ("mpirun", "all", ["ValueError: the same on all ranks"]),
     ],
@@ -142,8 +186,14 @@ def test_a_failing_rank_is_reported_once(launcher, how, expected, tmp_path):
     skip_unless_installed({"mpirun": "mpi", "horovodrun": "horovod"}[launcher])
     (tmp_path / "script.py").write_text(FAILING)
     argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py", how]
-    environ = {name: value for name, value in launch_environ(tmp_path).items() if not name.startswith("OMPI_")}
-    result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    environ = {
+        name: value
+        for name, value in launch_environ(tmp_path).items()
+        if not name.startswith("OMPI_")
+    }
+    result = subprocess.run(
+        argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False
+    )
     output = result.stdout + result.stderr
     assert result.returncode not in (0, None)
     assert result.stdout in ("hello of rank 0\n", "")  # mpirun drops what it has not yet passed on
@@ -169,21 +219,41 @@ for _ in range(300):
 
 def start_talking(folder, launcher="mpirun", **environ):
     (folder / "script.py").write_text(TALKING)
-    inherited = {name: value for name, value in launch_environ(folder).items() if not name.startswith("OMPI_")}
+    inherited = {
+        name: value
+        for name, value in launch_environ(folder).items()
+        if not name.startswith("OMPI_")
+    }
     argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py"]
-    process = subprocess.Popen(argv, cwd=folder, env=inherited | environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-    assert [process.stdout.readline().decode().strip() for _ in range(3)] == ["ready", "-" * 80, "of rank 0"]
+    process = subprocess.Popen(
+        argv, cwd=folder, env=inherited | environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
+    assert [process.stdout.readline().decode().strip() for _ in range(3)] == [
+        "ready",
+        "-" * 80,
+        "of rank 0",
+    ]
     return process
 
 
-@pytest.mark.parametrize(("launcher", "harness_launcher"), [("mpirun", "mpi"), ("tensorflow", "tensorflow")])
+@pytest.mark.parametrize(
+    ("launcher", "harness_launcher"), [("mpirun", "mpi"), ("tensorflow", "tensorflow")]
+)
 def test_signals_reach_the_script(launcher, harness_launcher, tmp_path):
     skip_unless_installed(harness_launcher)
     process = start_talking(tmp_path, launcher)
     process.send_signal(signal.SIGUSR1)
     assert process.stdout.readline() == b"asked to save\n"
-    # To this process alone, as a container's stop is; and so that it does not wake the main thread, which happens now and then.
-    os.kill(next(thread.id for thread in psutil.Process(process.pid).threads() if thread.id != process.pid), signal.SIGINT)
+    # To this process alone, as a container's stop is; and so that it does not wake the main thread,
+    # which happens now and then.
+    os.kill(
+        next(
+            thread.id
+            for thread in psutil.Process(process.pid).threads()
+            if thread.id != process.pid
+        ),
+        signal.SIGINT,
+    )
     process.communicate(timeout=20)
     assert process.returncode
 
@@ -212,7 +282,14 @@ def test_mpirun_starts_where_a_killed_one_of_the_same_id_left_its_session(tmp_pa
         "main()\n"
     )
     environ = launch_environ(tmp_path)
-    result = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run(
+        [sys.executable, "-c", program],
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert result.returncode == 0, result.stderr
 
 

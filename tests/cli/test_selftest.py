@@ -26,18 +26,32 @@ def selftest(tmp_path, monkeypatch):
 
 
 def test_two_processes_pass_and_the_report_says_what_was_skipped(selftest):
-    done, report = selftest("-np", "2", "--launcher", "tensorflow", "--only", "sharding,compression,bandwidth")
+    done, report = selftest(
+        "-np", "2", "--launcher", "tensorflow", "--only", "sharding,compression,bandwidth"
+    )
     assert done.exit_code == 0, done.output
     statuses = {result["name"]: result["status"] for result in report["results"]}
-    assert statuses == {"devices": "measured", "sharding": "passed", "compression": "skipped", "bandwidth": "measured"}
+    assert statuses == {
+        "devices": "measured",
+        "sharding": "passed",
+        "compression": "skipped",
+        "bandwidth": "measured",
+    }
     assert "stay on the devices" in done.output
 
 
-@pytest.mark.parametrize("program", ["raise OSError('no device')", "import time; time.sleep(60)", "pass"])
+@pytest.mark.parametrize(
+    "program", ["raise OSError('no device')", "import time; time.sleep(60)", "pass"]
+)
 def test_a_job_that_crashes_hangs_or_says_nothing_fails(selftest, monkeypatch, program):
-    monkeypatch.setattr(command, "job_command", lambda job, launcher: ([sys.executable, "-S", "-c", program], {}))
+    monkeypatch.setattr(
+        command, "job_command", lambda job, launcher: ([sys.executable, "-S", "-c", program], {})
+    )
     done, report = selftest("--only", "plain", "--timeout-s", "1")
-    assert (done.exit_code, [(result["name"], result["status"]) for result in report["results"]]) == (1, [("plain", "failed")])
+    assert (
+        done.exit_code,
+        [(result["name"], result["status"]) for result in report["results"]],
+    ) == (1, [("plain", "failed")])
 
 
 def test_an_unknown_check_is_refused():

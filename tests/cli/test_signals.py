@@ -1,4 +1,6 @@
-"""Signals and the grace period under each launcher; ssh is a fake that runs its command on this machine."""
+"""Signals and the grace period under each launcher; ssh is a fake that runs its command on this
+machine.
+"""
 
 import contextlib
 import signal
@@ -67,7 +69,17 @@ def job(request, tmp_path):
     (tmp_path / "ssh").chmod(0o755)
     environ = launch_environ(tmp_path)
     environ["PATH"] = f"{tmp_path}:{environ['PATH']}"
-    argv = [*TFDIST, "run", "-np", "2", "--grace-period", "3", "--launcher", *JOBS[request.param].split(), "script.py"]
+    argv = [
+        *TFDIST,
+        "run",
+        "-np",
+        "2",
+        "--grace-period",
+        "3",
+        "--launcher",
+        *JOBS[request.param].split(),
+        "script.py",
+    ]
     ranks = []
     with subprocess.Popen(argv, cwd=tmp_path, env=environ) as process:
         try:
@@ -102,9 +114,17 @@ def test_a_stopped_rank_does_not_outlive_a_killed_launcher(job, victim):
 
 def test_horovods_remote_ranks_are_signalled_by_ssh():
     ranks = Output("horovodrun", keeps_prefixes=True)
-    events = [(0, "started", 100, "b.test", "b"), (1, "started", 101, "b.test", "b"), (0, "exited", 0)]
-    assert not any(ranks.take(f"[{event[0]}]<stderr>:{encode_event(*event).decode()}") for event in events)
+    events = [
+        (0, "started", 100, "b.test", "b"),
+        (1, "started", 101, "b.test", "b"),
+        (0, "exited", 0),
+    ]
+    assert not any(
+        ranks.take(f"[{event[0]}]<stderr>:{encode_event(*event).decode()}") for event in events
+    )
     with mock.patch("subprocess.run") as run:
-        _signal_ranks(None, signal.SIGUSR1, "horovodrun", Job(2, ("b",), ("x.py",), ssh_port=2222), ranks)
+        _signal_ranks(
+            None, signal.SIGUSR1, "horovodrun", Job(2, ("b",), ("x.py",), ssh_port=2222), ranks
+        )
         wait_until(lambda: run.call_args)
     assert run.call_args.args[0][-4:] == ["-p", "2222", "b", "kill -s USR1 101"]

@@ -76,29 +76,42 @@ def command_line(job, launcher, environ=None, root=False):
     ("job", "launcher", "expected"),
     [
         (Job(0, (), SCRIPT), "none", "py train.py --epochs 3"),
-        (Job(2, (), ("-m", "package.train")), "horovodrun", "horovodrun --disable-cache -np 2 py -m package.train"),
+        (
+            Job(2, (), ("-m", "package.train")),
+            "horovodrun",
+            "horovodrun --disable-cache -np 2 py -m package.train",
+        ),
         (Job(2, (), ("./program",)), "horovodrun", "horovodrun --disable-cache -np 2 ./program"),
         (
             Job(0, ("a:2", "b"), SCRIPT, "eth0", 2222),
             "horovodrun",
-            "horovodrun --disable-cache -np 3 -H a:2,b:1 --network-interfaces eth0 -p 2222 py train.py --epochs 3",
+            "horovodrun --disable-cache -np 3 -H a:2,b:1 --network-interfaces eth0 -p 2222 py "
+            "train.py --epochs 3",
         ),
         (
             Job(0, ("a:2", "b"), SCRIPT, ssh_port=22),
             "tensorflow",
             "tensorflow -m tfdist.cli.workers -np 3 -H a:2,b:1 -p 22 py train.py --epochs 3",
         ),
-        (Job(2, (), SCRIPT), "mpirun", "mpirun -np 2 --map-by :OVERSUBSCRIBE --bind-to none py train.py --epochs 3"),
+        (
+            Job(2, (), SCRIPT),
+            "mpirun",
+            "mpirun -np 2 --map-by :OVERSUBSCRIBE --bind-to none py train.py --epochs 3",
+        ),
         (
             Job(2, ("a", "b"), SCRIPT, "eth0", 2222),
             "mpirun",
-            "mpirun -np 2 --map-by :OVERSUBSCRIBE --bind-to none --host a:1,b:1 --mca btl_tcp_if_include eth0 "
-            "--prtemca prte_if_include eth0 --prtemca plm_ssh_args -p 2222 -x PATH -x TF_SEED py train.py --epochs 3",
+            "mpirun -np 2 --map-by :OVERSUBSCRIBE --bind-to none --host a:1,b:1 --mca "
+            "btl_tcp_if_include eth0 --prtemca prte_if_include eth0 --prtemca plm_ssh_args -p "
+            "2222 -x PATH -x TF_SEED py train.py --epochs 3",
         ),
     ],
 )
 def test_command_line(job, launcher, expected):
-    assert command_line(job, launcher, {"PATH": "/bin", "HOME": "/root", "TF_SEED": "1"}) == (expected, {})
+    assert command_line(job, launcher, {"PATH": "/bin", "HOME": "/root", "TF_SEED": "1"}) == (
+        expected,
+        {},
+    )
 
 
 def test_root_is_allowed_by_mpirun_only():
@@ -114,7 +127,10 @@ def test_root_is_allowed_by_mpirun_only():
         ({"max_processes": 4}, {"min_np": 0, "max_np": 4}),
         ({"min_processes": 1, "max_processes": 1}, {"np": 2, "min_np": 1, "max_np": 1}),
         ({"patience_s": 60}, {"drop_slow_s": 60}),
-        ({"min_processes": 1, "host_script": "./hosts.sh"}, {"host_discovery_script": "./hosts.sh"}),
+        (
+            {"min_processes": 1, "host_script": "./hosts.sh"},
+            {"host_discovery_script": "./hosts.sh"},
+        ),
     ],
 )
 def test_invalid_elastic_options(settings, facts):

@@ -37,7 +37,11 @@ time.sleep(0 if sys.argv[1] == "end" else 60)
 def start(folder, *argv, hosts=()):
     (folder / "script.py").write_text(SCRIPT)
     ssh = folder / "ssh"
-    ssh.write_text('#!/bin/sh\nfor word; do last=$word; done\ncd / && exec env -u TF_SEED -u TFDIST_KEY sh -c "$last"\n')
+    ssh.write_text(
+        "#!/bin/sh\n"
+        "for word; do last=$word; done\n"
+        'cd / && exec env -u TF_SEED -u TFDIST_KEY sh -c "$last"\n'
+    )
     ssh.chmod(0o755)
     environ = os.environ | {
         "PATH": f"{folder}:{os.environ['PATH']}",
@@ -45,15 +49,48 @@ def start(folder, *argv, hosts=()):
         "TF_SEED": "a b",
         "TFDIST_KEY": "a-secret\n",
     }
-    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", *hosts, sys.executable, "script.py", *argv]
-    return subprocess.Popen(command, cwd=folder, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    command = [
+        sys.executable,
+        "-m",
+        "tfdist.cli.workers",
+        "-np",
+        "2",
+        *hosts,
+        sys.executable,
+        "script.py",
+        *argv,
+    ]
+    return subprocess.Popen(
+        command,
+        cwd=folder,
+        env=environ,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
 
 
 def test_a_job_that_was_given_no_key_has_one_of_its_own(tmp_path):
     """Else anybody who reaches its ports could join it, and send what runs as code."""
-    environ = {name: value for name, value in launch_environ(tmp_path).items() if name != "TFDIST_KEY"}
-    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "sh", "-c", "echo $TFDIST_KEY"]
-    jobs = [subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout.split() for _ in range(2)]
+    environ = {
+        name: value for name, value in launch_environ(tmp_path).items() if name != "TFDIST_KEY"
+    }
+    command = [
+        sys.executable,
+        "-m",
+        "tfdist.cli.workers",
+        "-np",
+        "2",
+        "sh",
+        "-c",
+        "echo $TFDIST_KEY",
+    ]
+    jobs = [
+        subprocess.run(
+            command, env=environ, capture_output=True, text=True, check=True
+        ).stdout.split()
+        for _ in range(2)
+    ]
     assert [len(set(keys)) for keys in jobs] == [1, 1]
     assert jobs[0] != jobs[1]
 
@@ -80,7 +117,10 @@ def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
     starts = [rank_command(job, _rank_hosts(job), [1, 2, 3], rank) for rank in range(3)]
     assert [argv[0] for argv, _ in starts] == ["python", "python", "ssh"]
     config = json.loads(starts[1][1]["TF_CONFIG"])
-    assert config == {"cluster": {"worker": ["a:1", "a:2", "b:3"]}, "task": {"type": "worker", "index": 1}}
+    assert config == {
+        "cluster": {"worker": ["a:1", "a:2", "b:3"]},
+        "task": {"type": "worker", "index": 1},
+    }
     assert starts[2][0][:3] == ["ssh", "-o", "BatchMode=yes"]
     assert starts[2][0][-4:-1] == ["-p", "22", "b"]
 
@@ -90,7 +130,9 @@ def test_arguments_environment_and_exit_codes(hosts, tmp_path):
     process = start(tmp_path, "end", "two words; $HOME", hosts=hosts)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 0, output
-    assert sorted(output.splitlines()) == [f"{rank} ['end', 'two words; $HOME'] ('a b', 'a-secret')" for rank in range(2)]
+    assert sorted(output.splitlines()) == [
+        f"{rank} ['end', 'two words; $HOME'] ('a b', 'a-secret')" for rank in range(2)
+    ]
 
     process = start(tmp_path, "fail", hosts=hosts)
     process.communicate(timeout=30)
@@ -154,7 +196,9 @@ def test_a_worker_joins_even_when_rank_0_is_lost(tmp_path):
         sys.executable,
         "script.py",
     ]
-    done = subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, timeout=40, check=False)
+    done = subprocess.run(
+        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, timeout=40, check=False
+    )
     assert done.returncode == 0
     assert (tmp_path / "joined").read_text() == "1"
 
@@ -178,17 +222,41 @@ sys.exit(int(sys.argv[1]))
 def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
     """Workers that are still starting are not waited for either."""
     (tmp_path / "script.py").write_text(NOBODY)
-    launch = "import sys; from tfdist.cli import host_pool, workers; host_pool.COOLDOWN_S = 0; sys.exit(workers.main())"
-    command = [sys.executable, "-c", launch, "-np", "1", "--min-np", "1", "--max-np", "3", sys.executable, "script.py", str(code)]
-    done = subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, timeout=20, check=False)
+    launch = (
+        "import sys; from tfdist.cli import host_pool, workers; host_pool.COOLDOWN_S = 0; "
+        "sys.exit(workers.main())"
+    )
+    command = [
+        sys.executable,
+        "-c",
+        launch,
+        "-np",
+        "1",
+        "--min-np",
+        "1",
+        "--max-np",
+        "3",
+        sys.executable,
+        "script.py",
+        str(code),
+    ]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, timeout=20, check=False
+    )
     assert done.returncode == code
     assert len(list(tmp_path.glob("started*"))) < 9
 
 
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
-@pytest.mark.parametrize(("error", "before"), [("OSError", ()), ("SystemExit", (sys.executable, "-m", "tfdist.cli.rank"))])
+@pytest.mark.parametrize(
+    ("error", "before"),
+    [("OSError", ()), ("SystemExit", (sys.executable, "-m", "tfdist.cli.rank"))],
+)
 def test_a_model_that_was_not_saved_is_no_success(error, before, tmp_path):
-    """An elastic job survives a lost rank, but after training only the chief saves. It may evaluate alone first."""
+    """An elastic job survives a lost rank, but after training only the chief saves.
+
+    It may evaluate alone first.
+    """
     script = f"""
 import keras, numpy as np, tfdist
 strategy = tfdist.distribute()
@@ -200,9 +268,26 @@ if strategy.is_chief:
     raise {error}("No space left on device")
 """
     (tmp_path / "train.py").write_text(forked(script))
-    command = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", *before, sys.executable, "train.py"]
+    command = [
+        sys.executable,
+        "-m",
+        "tfdist.cli.workers",
+        "-np",
+        "2",
+        "--min-np",
+        "2",
+        *before,
+        sys.executable,
+        "train.py",
+    ]
     done = subprocess.run(
-        command, cwd=tmp_path, env=launch_environ(tmp_path), capture_output=True, text=True, timeout=120, check=False
+        command,
+        cwd=tmp_path,
+        env=launch_environ(tmp_path),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
     )
     assert "No space left" in done.stderr
     assert done.returncode == FAILED_AFTER
@@ -219,7 +304,10 @@ def test_a_new_worker_gets_the_slot_of_the_one_that_it_replaces():
 
 
 def test_a_preemption_that_the_job_has_survived_does_not_hide_a_later_failure():
-    launch = "import sys; from tfdist.cli import workers; workers._SURVIVED_S = 0; sys.exit(workers.main())"
+    launch = (
+        "import sys; from tfdist.cli import workers; workers._SURVIVED_S = 0; "
+        "sys.exit(workers.main())"
+    )
     script = 'case $TF_CONFIG in *"0}}") exit 75;; esac; sleep 1; exit 3'
     command = [sys.executable, "-c", launch, "-np", "2", "--min-np", "1", "sh", "-c", script]
     assert subprocess.run(command, timeout=60, check=False).returncode == 3

@@ -13,7 +13,15 @@ import tfdist
 from tests.errors import refused
 from tests.forked import forked
 from tfdist.cluster import devices, driver
-from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, known_devices, share_gpus, short_name
+from tfdist.cluster.devices import (
+    claim_gpus,
+    default_devices,
+    find_devices,
+    gpu_identity,
+    known_devices,
+    share_gpus,
+    short_name,
+)
 from tfdist.cluster.launch import LOCAL_SLOT
 from tfdist.errors import InvalidArgumentError
 from tfdist.strategy import devices as assignment
@@ -24,12 +32,17 @@ GPUS = [tf.config.PhysicalDevice(f"/physical_device:GPU:{index}", "GPU") for ind
 
 @pytest.fixture
 def machine(monkeypatch):
-    """A machine of 4 GPUs, which refuses what TensorFlow refuses; `limits` has the logical devices of a GPU."""
+    """A machine of 4 GPUs, which refuses what TensorFlow refuses; `limits` has the logical devices
+    of a GPU.
+    """
     here = types.SimpleNamespace(gpus=GPUS, visible=GPUS, grows={}, limits={}, has_started=False)
 
     def logical(kind=None):
         count = sum(len(here.limits.get(gpu, [gpu])) for gpu in here.visible)
-        return [types.SimpleNamespace(name=name) for name in ["/device:CPU:0", *(f"/device:GPU:{i}" for i in range(count))]]
+        return [
+            types.SimpleNamespace(name=name)
+            for name in ["/device:CPU:0", *(f"/device:GPU:{i}" for i in range(count))]
+        ]
 
     def show(gpus, kind):
         assert not here.has_started
@@ -40,7 +53,9 @@ def machine(monkeypatch):
         assert gpu not in here.limits
         here.grows[gpu] = on
 
-    monkeypatch.setattr(tf.config, "list_physical_devices", lambda kind: here.gpus if kind == "GPU" else ["CPU"])
+    monkeypatch.setattr(
+        tf.config, "list_physical_devices", lambda kind: here.gpus if kind == "GPU" else ["CPU"]
+    )
     monkeypatch.setattr(tf.config, "get_visible_devices", lambda kind: here.visible)
     monkeypatch.setattr(tf.config, "list_logical_devices", logical)
     monkeypatch.setattr(tf.config, "set_visible_devices", show)
@@ -118,7 +133,10 @@ def test_without_gpus_all_cpus(machine):
 def test_names(machine):
     assert known_devices() == ["CPU:0", "GPU:0", "GPU:1", "GPU:2", "GPU:3"]
     assert known_devices("GPU") == ["GPU:0", "GPU:1", "GPU:2", "GPU:3"]
-    assert find_devices(["/gpu:1", "/job:localhost/replica:0/task:0/device:GPU:0"]) == ["GPU:1", "GPU:0"]
+    assert find_devices(["/gpu:1", "/job:localhost/replica:0/task:0/device:GPU:0"]) == [
+        "GPU:1",
+        "GPU:0",
+    ]
     assert short_name("GPU:7") == "GPU:7"
 
 
@@ -163,12 +181,20 @@ def test_a_worker_that_joins_takes_the_slot_that_its_launcher_names(machine, mon
 
 
 @pytest.mark.parametrize(("hidden", "count"), [(None, 1), ("-1", 0)])
-def test_a_driver_without_a_gpu_in_tensorflow_is_a_warning(monkeypatch, tmp_path, caplog, hidden, count):
+def test_a_driver_without_a_gpu_in_tensorflow_is_a_warning(
+    monkeypatch, tmp_path, caplog, hidden, count
+):
     (tmp_path / "nvidia0").touch()
     monkeypatch.setattr(driver, "_DEVICES", tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", hidden or "0")
     tfdist.HierarchicalStrategy()
-    assert sum(record.levelno == logging.WARNING and "GPU" in record.getMessage() for record in caplog.records) == count
+    assert (
+        sum(
+            record.levelno == logging.WARNING and "GPU" in record.getMessage()
+            for record in caplog.records
+        )
+        == count
+    )
 
 
 def test_a_strategy_after_a_local_one_takes_only_its_share(machine):
@@ -178,9 +204,16 @@ def test_a_strategy_after_a_local_one_takes_only_its_share(machine):
 
 
 def test_what_nccl_refuses(machine):
-    control = types.SimpleNamespace(rank=0, all_gather_array=lambda array: np.array([*array, -2, *array[1:]]))
-    assert [assignment.names_same_gpu(control, ("a", "a"), names) for names in (None, ["GPU:0"])] == [False, True]
-    assert [bool(assignment._obstacle(names, is_shared=False)) for names in (["GPU:0"], ["CPU:0", "GPU:0"])] == [False, True]
+    control = types.SimpleNamespace(
+        rank=0, all_gather_array=lambda array: np.array([*array, -2, *array[1:]])
+    )
+    assert [
+        assignment.names_same_gpu(control, ("a", "a"), names) for names in (None, ["GPU:0"])
+    ] == [False, True]
+    assert [
+        bool(assignment._obstacle(names, is_shared=False))
+        for names in (["GPU:0"], ["CPU:0", "GPU:0"])
+    ] == [False, True]
     machine.limits[GPUS[0]] = ["1 GB", "1 GB"]
     assert assignment._obstacle(["GPU:0", "GPU:1"], is_shared=False)
 
@@ -201,5 +234,14 @@ def test_gpus_are_shared_before_tensorflow_is_initialized(backend):
         own_devices._claim = lambda names, *place: print(place, context.context()._context_handle is None) or []
         print(tfdist.HierarchicalStrategy(communicator={backend!r}).devices)
     """
-    done = subprocess.run([sys.executable, "-c", forked(script)], capture_output=True, text=True, timeout=300, check=False)
-    assert (done.stdout.splitlines()[0], done.stdout.splitlines()[-1]) == ("(0, 1) True", "['CPU:0']"), done.stderr
+    done = subprocess.run(
+        [sys.executable, "-c", forked(script)],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert (done.stdout.splitlines()[0], done.stdout.splitlines()[-1]) == (
+        "(0, 1) True",
+        "['CPU:0']",
+    ), done.stderr

@@ -11,8 +11,19 @@ from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 HOROVOD = {"HOROVOD_RANK": "1", "HOROVOD_SIZE": "2"}
-OPEN_MPI = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "PMIX_RANK": "0", "PMIX_NAMESPACE": "x"}
-SLURM = {"SLURM_PROCID": "1", "SLURM_NTASKS": "2", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_NODEID": "1"}
+OPEN_MPI = {
+    "OMPI_COMM_WORLD_RANK": "0",
+    "OMPI_COMM_WORLD_SIZE": "4",
+    "PMIX_RANK": "0",
+    "PMIX_NAMESPACE": "x",
+}
+SLURM = {
+    "SLURM_PROCID": "1",
+    "SLURM_NTASKS": "2",
+    "SLURM_STEP_ID": "0",
+    "SLURM_STEP_NUM_TASKS": "2",
+    "SLURM_NODEID": "1",
+}
 SLURM |= {"SLURM_STEP_NODELIST": "n[1-2]", "SLURM_STEP_TASKS_PER_NODE": "1(x2)"}
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}
 
@@ -37,7 +48,13 @@ TWO = {"worker": ["a:1", "b:1"]}
         ({"MV2_COMM_WORLD_RANK": "1", "MV2_COMM_WORLD_SIZE": "2"}, "MVAPICH", 1, 2, "mpi"),
         ({**SLURM, "PMI_RANK": "3", "PMI_SIZE": "4"}, "a PMI process manager", 3, 4, "mpi"),
         ({**SLURM, **TORCHRUN, "WORLD_SIZE": "4"}, "torchrun", 1, 4, None),
-        (tf_config("worker", 10, chief=None, worker={"10": "a:1", "2": "b:1"}), "TF_CONFIG", 1, 2, "tcp"),
+        (
+            tf_config("worker", 10, chief=None, worker={"10": "a:1", "2": "b:1"}),
+            "TF_CONFIG",
+            1,
+            2,
+            "tcp",
+        ),
         (TORCHRUN, "torchrun", 1, 2, None),
         ({"JSM_NAMESPACE_RANK": "1", "JSM_NAMESPACE_SIZE": "2"}, "jsrun", 1, 2, None),
         ({"FLUX_TASK_RANK": "1", "FLUX_JOB_SIZE": "2"}, "flux run", 1, 2, None),
@@ -46,15 +63,27 @@ TWO = {"worker": ["a:1", "b:1"]}
         (tf_config("chief", 0, chief=["c:1"], **TWO), "TF_CONFIG", 0, 3, "tcp"),
         (tf_config("worker", 0, chief=["c:1"], **TWO), "TF_CONFIG", 1, 3, "tcp"),
         (tf_config("worker", 1, master=["c:1"], **TWO), "TF_CONFIG", 2, 3, "tcp"),
-        ({**tf_config("worker", 1, **TWO), "PMI_RANK": "0", "PMI_SIZE": "1"}, "TF_CONFIG", 1, 2, "tcp"),
-        ({**tf_config("worker", 0, **TWO), **SLURM}, "TF_CONFIG", 0, 2, "tcp"),  # as a script of srun's may set it
+        (
+            {**tf_config("worker", 1, **TWO), "PMI_RANK": "0", "PMI_SIZE": "1"},
+            "TF_CONFIG",
+            1,
+            2,
+            "tcp",
+        ),
+        # As a script of srun's may set it.
+        ({**tf_config("worker", 0, **TWO), **SLURM}, "TF_CONFIG", 0, 2, "tcp"),
         ({**tf_config("worker", 0, **TWO), **HOROVOD}, "horovodrun", 1, 2, "horovod"),
     ],
 )
 def test_launchers(environ, launcher, rank, size, backend):
     with mock.patch("importlib.util.find_spec"):  # mpi4py is installed
         launch = read_launch(environ)
-    assert (launch.launcher, launch.rank, launch.size, launch.backend) == (launcher, rank, size, backend)
+    assert (launch.launcher, launch.rank, launch.size, launch.backend) == (
+        launcher,
+        rank,
+        size,
+        backend,
+    )
 
 
 @pytest.mark.parametrize(
@@ -96,13 +125,17 @@ def test_wrong_values(environ, facts):
 
 
 def test_a_launch_that_no_backend_supports_is_never_taken_for_one_process():
-    with pytest.raises(LaunchError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"):
+    with pytest.raises(
+        LaunchError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"
+    ):
         create_communicator("auto", TORCHRUN)
 
 
 def test_a_backend_that_is_not_installed(monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "horovod", None)
-    with pytest.raises(LaunchError, match=r"(?s)HOROVOD_RANK=1.*horovod_wheel.sh.*communicator='horovod'"):
+    with pytest.raises(
+        LaunchError, match=r"(?s)HOROVOD_RANK=1.*horovod_wheel.sh.*communicator='horovod'"
+    ):
         create_communicator("auto", HOROVOD)
 
 

@@ -20,7 +20,10 @@ notice(logging.getLogger("tfdist.x"), "%s epochs", 3)
     ("setup", "seen"),
     [
         ("", "3 epochs\n"),
-        ("logging.basicConfig(level=logging.INFO, format='%(levelname)s %(message)s')", "INFO 3 epochs\n"),
+        (
+            "logging.basicConfig(level=logging.INFO, format='%(levelname)s %(message)s')",
+            "INFO 3 epochs\n",
+        ),
         ("logging.basicConfig()", ""),
     ],
 )

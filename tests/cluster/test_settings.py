@@ -7,9 +7,15 @@ from tfdist.cluster.settings import differences, MAX_LINES
     ("settings", "lines"),
     [
         ([{"a": 1}, {"a": 1}], []),
-        ([{"a": {"b": 1}}, {"a": {"b": 2}}, {"a": {"b": 1}}], ["a.b: 1 on ranks 0 and 2, 2 on rank 1"]),
+        (
+            [{"a": {"b": 1}}, {"a": {"b": 2}}, {"a": {"b": 1}}],
+            ["a.b: 1 on ranks 0 and 2, 2 on rank 1"],
+        ),
         ([{"a": [1, 2]}, {"a": [1]}], ["a[1]: 2 on rank 0, absent on rank 1"]),
-        ([{"a": []}, {"a": ["x"]}], ["a: [] on rank 0, absent on rank 1", "a[0]: absent on rank 0, 'x' on rank 1"]),
+        (
+            [{"a": []}, {"a": ["x"]}],
+            ["a: [] on rank 0, absent on rank 1", "a[0]: absent on rank 0, 'x' on rank 1"],
+        ),
         ([{"a": None}, {}], ["a: None on rank 0, absent on rank 1"]),
         ([{"a": "absent"}, {}], ["a: 'absent' on rank 0, absent on rank 1"]),
     ],

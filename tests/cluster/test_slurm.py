@@ -4,7 +4,11 @@ from tests.errors import refused
 from tfdist.cluster.slurm import expand_counts, expand_nodes, read_addresses, read_allocation
 from tfdist.errors import InvalidArgumentError
 
-STEP = {"SLURM_STEP_NODELIST": "n[1-3]", "SLURM_STEP_TASKS_PER_NODE": "2,1(x2)", "SLURM_STEP_RESV_PORTS": "12000-12003"}
+STEP = {
+    "SLURM_STEP_NODELIST": "n[1-3]",
+    "SLURM_STEP_TASKS_PER_NODE": "2,1(x2)",
+    "SLURM_STEP_RESV_PORTS": "12000-12003",
+}
 
 
 @pytest.mark.parametrize(
@@ -38,13 +42,19 @@ def test_counts():
     ],
 )
 def test_task_addresses(distribution, addresses):
-    assert read_addresses({**STEP, **({"SLURM_DISTRIBUTION": distribution} if distribution else {})}) == addresses
+    assert (
+        read_addresses({**STEP, **({"SLURM_DISTRIBUTION": distribution} if distribution else {})})
+        == addresses
+    )
 
 
 def test_steps_have_ports_of_their_own():
     environ = {name: value for name, value in STEP.items() if name != "SLURM_STEP_RESV_PORTS"}
     steps = [(job, step) for job in (7, 8) for step in (0, 1)]
-    found = {read_addresses({**environ, "SLURM_JOB_ID": str(job), "SLURM_STEP_ID": str(step)}) for job, step in steps}
+    found = {
+        read_addresses({**environ, "SLURM_JOB_ID": str(job), "SLURM_STEP_ID": str(step)})
+        for job, step in steps
+    }
     assert len(found) == 4
 
 
@@ -58,8 +68,13 @@ def test_an_allocation_is_read_where_nothing_has_started_yet():
     allocation = {**nodes, "SLURM_NTASKS": "5"}
     assert read_allocation(allocation) == ("a:2", "b1:2", "b2:1")
     assert read_allocation(allocation, processes=6) == ("a", "b1", "b2")
-    assert read_allocation(nodes) == ("a:1", "b1:1", "b2:1")  # nobody has asked for as many as there are cores
+    # Nobody has asked for as many as there are cores.
+    assert read_allocation(nodes) == ("a:1", "b1:1", "b2:1")
     shell = {"SLURM_STEP_ID": "4294967290", "SLURM_NTASKS": "1", "SLURM_TASKS_PER_NODE": "8"}
     assert read_allocation({**nodes, **shell}) == ("a:1", "b1:1", "b2:1")
-    assert read_allocation({**nodes, **shell, "SLURM_NTASKS_PER_NODE": "2"}) == ("a:2", "b1:2", "b2:2")
+    assert read_allocation({**nodes, **shell, "SLURM_NTASKS_PER_NODE": "2"}) == (
+        "a:2",
+        "b1:2",
+        "b2:2",
+    )
     assert read_allocation({**allocation, "SLURM_STEP_ID": "0"}) == read_allocation({}) == ()

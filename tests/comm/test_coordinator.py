@@ -61,7 +61,10 @@ def on_all(coordinators, function):
 
 def test_values_are_exchanged(create_ranks):
     assert on_all(create_ranks(3), lambda each, rank: each.barrier("add", 10 * rank)) == [30] * 3
-    assert on_all(create_ranks(3), lambda each, rank: each.gather("list", 10 * rank)) == [[0, 10, 20]] * 3
+    assert (
+        on_all(create_ranks(3), lambda each, rank: each.gather("list", 10 * rank))
+        == [[0, 10, 20]] * 3
+    )
 
 
 def test_a_rank_whose_thread_has_ended_leaves(monkeypatch):
@@ -74,7 +77,10 @@ def test_a_rank_whose_thread_has_ended_leaves(monkeypatch):
     def train(each, rank):
         if rank == 1:
             return None
-        with refused(RankMismatchError, ranks="rank 1 left (its training function ended); rank 0 was about to: evaluate"):
+        with refused(
+            RankMismatchError,
+            ranks="rank 1 left (its training function ended); rank 0 was about to: evaluate",
+        ):
             each.barrier("evaluate")
         return "refused"
 
@@ -97,29 +103,50 @@ def test_barriers_of_one_process():
 
 
 def test_different_purposes_are_an_error_on_every_rank(create_ranks):
-    errors = on_all(create_ranks(3), lambda each, rank: each.barrier("evaluate" if rank == 1 else "fit"))
+    errors = on_all(
+        create_ranks(3), lambda each, rank: each.barrier("evaluate" if rank == 1 else "fit")
+    )
     for error in errors:
         assert isinstance(error, RankMismatchError)
-        assert "rank 0 was about to: fit; rank 1 was about to: evaluate; rank 2" in error.received["ranks"]
+        assert (
+            "rank 0 was about to: fit; rank 1 was about to: evaluate; rank 2"
+            in error.received["ranks"]
+        )
 
 
 def test_a_rank_that_left_is_named_with_its_reason(create_ranks, caplog):
-    errors = on_all(create_ranks(2), lambda each, rank: each.leave("ValueError: boom") if rank else each.barrier("fit"))
-    assert errors[0].received == {"ranks": "rank 1 left (ValueError: boom); rank 0 was about to: fit"}
+    errors = on_all(
+        create_ranks(2),
+        lambda each, rank: each.leave("ValueError: boom") if rank else each.barrier("fit"),
+    )
+    assert errors[0].received == {
+        "ranks": "rank 1 left (ValueError: boom); rank 0 was about to: fit"
+    }
     assert "rank 1 left" in caplog.text  # the one that left says so too
 
 
 def test_all_leave_together(create_ranks, caplog):
-    assert on_all(create_ranks(2), lambda each, rank: each.leave(f"rank {rank} is done")) == [None, None]
+    assert on_all(create_ranks(2), lambda each, rank: each.leave(f"rank {rank} is done")) == [
+        None,
+        None,
+    ]
     assert not caplog.text
 
 
 def test_equal_settings(create_ranks):
-    assert on_all(create_ranks(2), lambda each, rank: each.compare("fit", {"epochs": 2})) == [None, None]
+    assert on_all(create_ranks(2), lambda each, rank: each.compare("fit", {"epochs": 2})) == [
+        None,
+        None,
+    ]
 
 
 def test_different_settings_are_named(create_ranks):
-    errors = on_all(create_ranks(3), lambda each, rank: each.compare("fit", {"fit": {"epochs": 2 + (rank == 2), "shuffle": True}}))
+    errors = on_all(
+        create_ranks(3),
+        lambda each, rank: each.compare(
+            "fit", {"fit": {"epochs": 2 + (rank == 2), "shuffle": True}}
+        ),
+    )
     for error in errors:
         assert isinstance(error, RankMismatchError)
         assert error.received == {"differences": ["fit.epochs: 2 on ranks 0 and 1, 3 on rank 2"]}
@@ -140,7 +167,9 @@ def test_a_slow_rank_is_reported_once(create_ranks, monkeypatch, caplog):
     assert caplog.text.count("other ranks, about to: fit") == 1
 
 
-def test_a_failed_rank_aborts_if_the_others_do_not_reach_the_barrier(create_ranks, monkeypatch, caplog):
+def test_a_failed_rank_aborts_if_the_others_do_not_reach_the_barrier(
+    create_ranks, monkeypatch, caplog
+):
     monkeypatch.setattr(coordinator, "_LEAVE_AFTER_ERROR_S", 0.1)
     first, _ = create_ranks(2)
     first._failure = "ValueError: boom"

@@ -21,7 +21,9 @@ class Doubling(LocalBackend):
         self.buckets = []
 
     def all_reduce(self, tensors, name):
-        self.buckets.append([(tensor.dtype.name, tensor.shape.num_elements()) for tensor in tensors])
+        self.buckets.append(
+            [(tensor.dtype.name, tensor.shape.num_elements()) for tensor in tensors]
+        )
         return [2 * tensor for tensor in tensors]
 
 
@@ -52,7 +54,14 @@ def create_executor(backend, coordinator, fusion_bytes=0, packed=False):
 def test_all_reduce_uses_buckets_and_keeps_dtypes(graph, packed):
     backend = Doubling()
     executor = create_executor(backend, FakeCoordinator(), 16, packed)
-    tensors = [tf.ones(4), tf.ones(2), tf.ones(2, tf.float16), tf.ones(2, tf.bfloat16), tf.ones(1, tf.int32), tf.ones(1, tf.uint8)]
+    tensors = [
+        tf.ones(4),
+        tf.ones(2),
+        tf.ones(2, tf.float16),
+        tf.ones(2, tf.bfloat16),
+        tf.ones(1, tf.int32),
+        tf.ones(1, tf.uint8),
+    ]
     values = [[tensor, tensor] for tensor in tensors]
     sums = (tf.function(executor.all_reduce) if graph else executor.all_reduce)(values)
     for before, after in zip(tensors, sums, strict=True):
@@ -64,7 +73,13 @@ def test_all_reduce_uses_buckets_and_keeps_dtypes(graph, packed):
     assert set(dtypes) == {"float32", "int32", "int64"}
     if not packed:
         assert sorted(backend.buckets) == sorted(
-            [[("int64", 1)], [("int32", 1)], [("float32", 2), ("float32", 2)], [("float32", 2)], [("float32", 4)]]
+            [
+                [("int64", 1)],
+                [("int32", 1)],
+                [("float32", 2), ("float32", 2)],
+                [("float32", 2)],
+                [("float32", 4)],
+            ]
         )
 
 
@@ -78,7 +93,9 @@ def test_packed_values_that_tensorflow_takes_for_constants_are_not_written_to():
             return [tf.numpy_function(double, [tensor], tensor.dtype) for tensor in tensors]
 
     executor = create_executor(InPlace(), FakeCoordinator(), 0, packed=True)
-    step = tf.function(lambda: executor.all_reduce([[tf.constant([1.0, 2.0]), tf.constant([3.0, 4.0])]])[0])
+    step = tf.function(
+        lambda: executor.all_reduce([[tf.constant([1.0, 2.0]), tf.constant([3.0, 4.0])]])[0]
+    )
     assert [step().numpy().tolist() for _ in range(3)] == [[8, 12]] * 3
 
 
@@ -93,7 +110,9 @@ def test_packed_values_of_unknown_shape():
 
 
 def test_buckets_take_turns():
-    """A new bucket's first message comes before the second one of the bucket before: one is in flight, one is prepared."""
+    """A new bucket's first message comes before the second one of the bucket before: one is in
+    flight, one is prepared.
+    """
     sent = []
 
     class TwoMessages(BucketReducer):
@@ -106,7 +125,14 @@ def test_buckets_take_turns():
     executor = Executor(Doubling(), FakeCoordinator(), 0, TwoMessages(), TwoMessages())
     sums = executor.all_reduce([[tf.constant([number])] for number in (0, 1, 2)])
     assert [int(total[0]) for total in sums] == [0, 1, 2]
-    assert sent == [(2, "first"), (1, "first"), (2, "second"), (0, "first"), (1, "second"), (0, "second")]
+    assert sent == [
+        (2, "first"),
+        (1, "first"),
+        (2, "second"),
+        (0, "first"),
+        (1, "second"),
+        (0, "second"),
+    ]
 
 
 def test_only_large_gradients_of_known_shape_are_compressed():
@@ -121,7 +147,9 @@ def test_only_large_gradients_of_known_shape_are_compressed():
             chosen.append((self.name, state is None))
             return super().steps(values, state)
 
-    executor = Executor(Doubling(), FakeCoordinator(), 0, Recording("exact"), Recording("compressed"))
+    executor = Executor(
+        Doubling(), FakeCoordinator(), 0, Recording("exact"), Recording("compressed")
+    )
     large = [tf.ones(5000)]
     executor.all_reduce([large])
     executor.all_reduce([large], ReducerState())
@@ -129,10 +157,13 @@ def test_only_large_gradients_of_known_shape_are_compressed():
     executor.all_reduce([[tf.ones(5000, tf.float64)]], ReducerState())
     assert chosen == [("exact", True), ("compressed", False), ("exact", True), ("exact", True)]
     chosen.clear()
-    together = Executor(Doubling(), FakeCoordinator(), 2**20, Recording("exact"), Recording("compressed"))
+    together = Executor(
+        Doubling(), FakeCoordinator(), 2**20, Recording("exact"), Recording("compressed")
+    )
     signature = [tf.TensorSpec([None]), tf.TensorSpec([5000])]
     tf.function(
-        lambda *values: together.all_reduce([[value] for value in values], ReducerState()), signature
+        lambda *values: together.all_reduce([[value] for value in values], ReducerState()),
+        signature,
     ).get_concrete_function()
     assert chosen == [("exact", True)]
 
@@ -144,17 +175,25 @@ def test_buckets_in_flight_are_awaited_last():
         def steps(self, values, state=None):
             number = int(values[0][0][0])
             events.append(("packed", number))
-            yield Message(lambda name: events.append(("waited for", number)) or tf.constant(0), is_started=True)
+            yield Message(
+                lambda name: events.append(("waited for", number)) or tf.constant(0),
+                is_started=True,
+            )
             return [copies[0] for copies in values]
 
     executor = Executor(Doubling(), FakeCoordinator(), 0, Started(), Started())
-    assert [int(total[0]) for total in executor.all_reduce([[tf.constant([number])] for number in (0, 1)])] == [0, 1]
+    assert [
+        int(total[0])
+        for total in executor.all_reduce([[tf.constant([number])] for number in (0, 1)])
+    ] == [0, 1]
     assert events == [("packed", 1), ("packed", 0), ("waited for", 1), ("waited for", 0)]
 
 
 def test_small_models_have_several_buckets():
     backend = Doubling()
-    create_executor(backend, FakeCoordinator(), 2**30).all_reduce([[tf.ones(2**18)] for _ in range(16)])
+    create_executor(backend, FakeCoordinator(), 2**30).all_reduce(
+        [[tf.ones(2**18)] for _ in range(16)]
+    )
     assert [len(bucket) for bucket in backend.buckets] == [1, *[2] * 7, 1]
 
 
@@ -181,7 +220,8 @@ def test_a_message_waits_for_the_end_of_the_barrier():
             return [self.all_gather(tensor, name) for tensor in tensors]
 
         def all_gather(self, tensor, name):
-            # Like Horovod's operations, TensorFlow may run it before what comes first in the program.
+            # Like Horovod's operations, TensorFlow may run it before what comes first in the
+            # program.
             return tf.numpy_function(self.record, [tensor], tensor.dtype, stateful=False)
 
         def record(self, array):
@@ -200,8 +240,12 @@ def test_barriers_keep_their_order_where_tensorflow_would_run_them_concurrently(
 
     @tf.function
     def two_conditions(flag):
-        first = tf.cond(flag, lambda: executor.barrier(lambda: "first", 1), lambda: tf.constant(0, tf.int64))
-        second = tf.cond(flag, lambda: executor.barrier(lambda: "second", 2), lambda: tf.constant(0, tf.int64))
+        first = tf.cond(
+            flag, lambda: executor.barrier(lambda: "first", 1), lambda: tf.constant(0, tf.int64)
+        )
+        second = tf.cond(
+            flag, lambda: executor.barrier(lambda: "second", 2), lambda: tf.constant(0, tf.int64)
+        )
         return first, second
 
     for _ in range(5):

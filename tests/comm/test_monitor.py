@@ -20,7 +20,9 @@ from tfdist.errors import InvalidArgumentError, RankMismatchError
 
 @pytest.fixture
 def run(monkeypatch):
-    """Runs a function of (coordinator, rank) on three ranks; `run.aborted` stands for the end of the job."""
+    """Runs a function of (coordinator, rank) on three ranks; `run.aborted` stands for the end of
+    the job.
+    """
 
     def run(function):
         def work(mesh):
@@ -36,7 +38,12 @@ def run(monkeypatch):
     run.aborted = threading.Event()
     monkeypatch.setattr(Coordinator, "_watch_exit", lambda self: None)
     monkeypatch.setattr(TcpControlPlane, "abort", lambda self: run.aborted.set())
-    for name, value in {"_POLL_S": 0.01, "_FLUSH_S": 0, "_ANSWER_S": 0.5, "_DEFAULT_TIMEOUT_S": 0.3}.items():
+    for name, value in {
+        "_POLL_S": 0.01,
+        "_FLUSH_S": 0,
+        "_ANSWER_S": 0.5,
+        "_DEFAULT_TIMEOUT_S": 0.3,
+    }.items():
         monkeypatch.setattr(monitor, name, value)
     monkeypatch.setattr(monitor, "_INTERRUPT_S", 0.3)
     monkeypatch.setattr(monitor, "_ABORT_S", 0.5)
@@ -106,7 +113,9 @@ def test_a_rank_that_computes_before_it_raises_alike_is_not_aborted(run, monkeyp
 
 
 @pytest.mark.parametrize("can_block", [False, True])
-def test_a_graph_is_aborted_only_if_it_can_block_however_long_the_failed_step_took(run, monkeypatch, caplog, can_block):
+def test_a_graph_is_aborted_only_if_it_can_block_however_long_the_failed_step_took(
+    run, monkeypatch, caplog, can_block
+):
     def work(coordinator, rank):
         coordinator.monitor.graphs_can_block = can_block
         with contextlib.suppress(KeyError), coordinator.monitor.watching("fit", lambda error: True):
@@ -124,9 +133,16 @@ def test_a_graph_is_aborted_only_if_it_can_block_however_long_the_failed_step_to
 
 def test_ranks_that_wait_within_a_step_raise_and_none_takes_another(run, monkeypatch):
     def work(coordinator, rank):
-        transport = TcpTransport(coordinator._control._transport._mesh, interrupt=coordinator.monitor.interrupt)
-        tensors, reason = TcpControlPlane(transport.among([[0, 1, 2]])), "rank 1 left (KeyError: 'boom')"
-        expected = pytest.raises(KeyError) if rank == 1 else refused(RankMismatchError, ranks=reason)
+        transport = TcpTransport(
+            coordinator._control._transport._mesh, interrupt=coordinator.monitor.interrupt
+        )
+        tensors, reason = (
+            TcpControlPlane(transport.among([[0, 1, 2]])),
+            "rank 1 left (KeyError: 'boom')",
+        )
+        expected = (
+            pytest.raises(KeyError) if rank == 1 else refused(RankMismatchError, ranks=reason)
+        )
         with expected, coordinator.monitor.watching("fit", lambda error: True):
             coordinator.barrier("step")
             if rank == 1:
@@ -148,7 +164,11 @@ def test_ranks_that_wait_within_a_step_raise_and_none_takes_another(run, monkeyp
 def test_a_rank_in_a_request_raises_and_all_can_fit_again(run, monkeypatch, readers):
     def work(coordinator, rank):
         for _ in range(2):
-            expected = pytest.raises(KeyError) if rank == 1 else pytest.raises(RankMismatchError, match=r"1 left \(KeyError")
+            expected = (
+                pytest.raises(KeyError)
+                if rank == 1
+                else pytest.raises(RankMismatchError, match=r"1 left \(KeyError")
+            )
             with expected, fit(coordinator):
                 coordinator.barrier("step")
                 if rank == 1:
@@ -215,7 +235,11 @@ def test_ranks_that_exit_wait_for_the_chief_and_serve_it(run, monkeypatch):
 @pytest.mark.parametrize("has_local_steps", [False, True])
 def test_a_caught_error_reaches_the_others_and_all_can_fit_again(run, monkeypatch, has_local_steps):
     def work(coordinator, rank):
-        expected = pytest.raises(KeyError) if rank == 1 else pytest.raises(RankMismatchError, match=r"left \(.*KeyError")
+        expected = (
+            pytest.raises(KeyError)
+            if rank == 1
+            else pytest.raises(RankMismatchError, match=r"left \(.*KeyError")
+        )
         with expected, fit(coordinator):
             coordinator.barrier("step")
             if rank == 1:

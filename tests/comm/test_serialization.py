@@ -16,7 +16,20 @@ from tfdist.comm.serialization import dumps, loads
 from tfdist.errors import CommunicationError, UnsupportedError
 from tfdist.state.position import TrainingPosition
 
-KEYS = [None, True, -7, 2**200, -0.0, float("inf"), "é\ud800", b"\0\xff", (1, "a"), frozenset([3]), 2j, pathlib.Path("a")]
+KEYS = [
+    None,
+    True,
+    -7,
+    2**200,
+    -0.0,
+    float("inf"),
+    "é\ud800",
+    b"\0\xff",
+    (1, "a"),
+    frozenset([3]),
+    2j,
+    pathlib.Path("a"),
+]
 LEAVES = [
     *KEYS, float("nan"), {4}, bytearray(b"a"), np.float64(0.1), np.bool_(True), np.str_(""), ml_dtypes.bfloat16(1.5),
     np.array([b"a\0", [1], None], object), collections.Counter("aab"), collections.defaultdict(list, a=[1]),
@@ -31,7 +44,9 @@ def draw(rng, depth=3):
         return rng.choice(LEAVES)
     if kind == 1:
         shape = [rng.randrange(4) for _ in range(rng.randrange(3))]
-        dtype = rng.choice(["?", "u1", ">i4", "f2", "c8", "S3", "U3", "M8[s]", object, ml_dtypes.bfloat16])
+        dtype = rng.choice(
+            ["?", "u1", ">i4", "f2", "c8", "S3", "U3", "M8[s]", object, ml_dtypes.bfloat16]
+        )
         return np.arange(np.prod(shape, dtype=int)).astype(dtype).reshape(shape).T
     items = [draw(rng, depth - 1) for _ in range(rng.randrange(4))]
     if kind == 2:
@@ -62,7 +77,13 @@ def test_damaged_messages_raise_one_type_of_error():
 
 
 def test_a_message_chooses_neither_code_nor_an_allocation():
-    nodes = [["namedtuple", "builtins", "print"], ["bytearray", 2**30], ["bytes", -1], ["objects", 2**40], {}]
+    nodes = [
+        ["namedtuple", "builtins", "print"],
+        ["bytearray", 2**30],
+        ["bytes", -1],
+        ["objects", 2**40],
+        {},
+    ]
     nodes += [["array", 0, "|O8", ["bytes", 0]], ["array", 2**40, "<f4", ["bytes", 0]]]
     texts = [*(json.dumps(node).encode() for node in nodes), b"[" * 10**5]
     for data in (pickle.dumps([1]), *(len(text).to_bytes(4, "big") + text for text in texts)):

@@ -1,4 +1,6 @@
-"""The programs whose output is stored for each release. They use only what 0.1.0 offered, so that every release runs them.
+"""The programs whose output is stored for each release.
+
+They use only what 0.1.0 offered, so that every release runs them.
 
 A case that a release has stored must not change: add another.
 """
@@ -25,7 +27,11 @@ def dataset(*, shuffled=False):
 
 def wave(shape, phase):
     """Values that depend on no random generator."""
-    return (0.4 * np.sin(phase + 2.1 * np.arange(np.prod(shape, dtype=int)))).reshape(shape).astype("float32")
+    return (
+        (0.4 * np.sin(phase + 2.1 * np.arange(np.prod(shape, dtype=int))))
+        .reshape(shape)
+        .astype("float32")
+    )
 
 
 def network(*middle, dtype="float32", kind=keras.Model):
@@ -66,10 +72,13 @@ def rmsprop_to_sgd():
 
 
 def pipeline():
-    return compiled(tfdist.pipeline.PipelineModel(network(), ["CPU:0", "CPU:0"], "gpipe", balance="parameters"), sgd())
+    return compiled(
+        tfdist.pipeline.PipelineModel(network(), ["CPU:0", "CPU:0"], "gpipe", balance="parameters"),
+        sgd(),
+    )
 
 
-# Models saved by Keras -------------------------------------------------------------------------------------------------------
+# Models saved by Keras ----------------------------------------------------------------------------
 
 OPTIMIZERS = {
     "lars": lambda: tfdist.optimizers.LARS(0.1, trust_coefficient=0.2),
@@ -78,33 +87,47 @@ OPTIMIZERS = {
     "global_clip": lambda: tfdist.optimizers.GlobalClip(sgd(), global_clipnorm=0.3),
     "accumulation": lambda: tfdist.optimizers.GradientAccumulation(rmsprop_to_sgd(), 2),
     "blend": lambda: tfdist.optimizers.Blend(rmsprop_to_sgd(), keras.optimizers.Adam(0.01)),
-    "loss_scale": lambda: tfdist.mixed_precision.LossScaleOptimizer(rmsprop_to_sgd(), initial_scale=2.0, dynamic_growth_steps=2),
+    "loss_scale": lambda: tfdist.mixed_precision.LossScaleOptimizer(
+        rmsprop_to_sgd(), initial_scale=2.0, dynamic_growth_steps=2
+    ),
 }
 
 
 def saved_models():
     """Makers by name, of those that the installed release has."""
-    makers = {name: lambda make=make: compiled(network(), make()) for name, make in OPTIMIZERS.items()} | {"pipeline": pipeline}
+    makers = {
+        name: lambda make=make: compiled(network(), make()) for name, make in OPTIMIZERS.items()
+    } | {"pipeline": pipeline}
     if hasattr(tfdist.optimizers, "KFAC"):
-        makers["kfac"] = lambda: compiled(network(), tfdist.optimizers.KFAC(factor_update_steps=1, inverse_update_steps=2))
+        makers["kfac"] = lambda: compiled(
+            network(), tfdist.optimizers.KFAC(factor_update_steps=1, inverse_update_steps=2)
+        )
     return makers
 
 
 def three_steps(model, name):
-    """An odd number, so that accumulated gradients are pending. Where an optimizer needs no forward pass, nothing is traced."""
+    """An odd number, so that accumulated gradients are pending.
+
+    Where an optimizer needs no forward pass, nothing is traced.
+    """
     if name not in OPTIMIZERS:
         model.fit(dataset().take(3), shuffle=False, verbose=0)
         return
     for step in range(3):
         weights = model.trainable_weights
-        model.optimizer.apply_gradients([(tf.constant(wave(tuple(weight.shape), step)), weight) for weight in weights])
+        model.optimizer.apply_gradients(
+            [(tf.constant(wave(tuple(weight.shape), step)), weight) for weight in weights]
+        )
 
 
-# Checkpoints -----------------------------------------------------------------------------------------------------------------
+# Checkpoints --------------------------------------------------------------------------------------
 
 
 class Counter(keras.callbacks.Callback):
-    """A user's callback with state. It also logs a number that never improves, so that whatever monitors it is counting."""
+    """A user's callback with state.
+
+    It also logs a number that never improves, so that whatever monitors it is counting.
+    """
 
     steps = 0
 
@@ -164,7 +187,9 @@ def with_two_optimizers():
 
 
 def with_other_state():
-    """Has non-trainable weights, a random layer, and a weight whose name has a counter of Keras's."""
+    """Has non-trainable weights, a random layer, and a weight whose name has a counter of
+    Keras's.
+    """
 
     class Shift(keras.layers.Layer):
         def build(self, shape):
@@ -174,11 +199,18 @@ def with_other_state():
             return x + self.shift
 
     # The noise is too weak to matter: 1.0.0 changed what each replica draws.
-    return compiled(network(Shift(), keras.layers.BatchNormalization(), keras.layers.GaussianNoise(1e-12, seed=1)), dgc())
+    return compiled(
+        network(
+            Shift(), keras.layers.BatchNormalization(), keras.layers.GaussianNoise(1e-12, seed=1)
+        ),
+        dgc(),
+    )
 
 
 class Training(NamedTuple):
-    """A `fit` with `CheckpointAndResume` that is interrupted before the step `stop`, an epoch and a batch; or is not, if None."""
+    """A `fit` with `CheckpointAndResume` that is interrupted before the step `stop`, an epoch and a
+    batch; or is not, if None.
+    """
 
     ranks: int
     model: Callable
@@ -192,7 +224,10 @@ TRAININGS = {
     "callbacks": Training(
         2,
         lambda: compiled(
-            network(), tfdist.optimizers.GradientAccumulation(tfdist.optimizers.Blend(keras.optimizers.Adam(0.01), sgd()), 1)
+            network(),
+            tfdist.optimizers.GradientAccumulation(
+                tfdist.optimizers.Blend(keras.optimizers.Adam(0.01), sgd()), 1
+            ),
         ),
         (2, 3),
         every_steps=2,
@@ -200,7 +235,10 @@ TRAININGS = {
     ),
     "dgc": Training(2, with_other_state, (1, 3), every_steps=2, shuffled=True),
     "rmsprop_to_sgd": Training(
-        1, lambda: compiled(network(), tfdist.mixed_precision.LossScaleOptimizer(rmsprop_to_sgd())), (2, 1), shuffled=True
+        1,
+        lambda: compiled(network(), tfdist.mixed_precision.LossScaleOptimizer(rmsprop_to_sgd())),
+        (2, 1),
+        shuffled=True,
     ),
     "two_optimizers": Training(1, with_two_optimizers, (2, 1)),
     "pipeline": Training(1, pipeline, (2, 1)),
@@ -209,9 +247,13 @@ TRAININGS = {
 
 
 def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
-    """Starts or resumes a training; returns its outcome as plain values, or None if it was interrupted."""
+    """Starts or resumes a training.
+
+    Returns its outcome as plain values, or None if it was interrupted.
+    """
     case, steps = TRAININGS[name], []
-    keras.utils.set_random_seed(0)  # without it, several ranks of 0.1.0 shuffle in another order at each launch
+    # Without it, several ranks of 0.1.0 shuffle in another order at each launch.
+    keras.utils.set_random_seed(0)
     with strategy.scope():
         model = case.model()
 
@@ -227,10 +269,16 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
     resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1, every_steps=case.every_steps)
     data = dataset(shuffled=case.shuffled)
     try:
-        history = model.fit(data, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=[resume, *callbacks, follow]).history
+        history = model.fit(
+            data, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=[resume, *callbacks, follow]
+        ).history
     except InterruptedError:
         return None
-    logs = {key: [float(value) for value in values] for key, values in history.items() if key not in ("step_time_s", "batches")}
+    logs = {
+        key: [float(value) for value in values]
+        for key, values in history.items()
+        if key not in ("step_time_s", "batches")
+    }
     return {
         "steps": len(steps),
         "weights": weights_of(model),

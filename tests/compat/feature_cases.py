@@ -1,4 +1,5 @@
-"""Trainings on two ranks with the features that 1.0.0 added, each of which has state of its own in a checkpoint.
+"""Trainings on two ranks with the features that 1.0.0 added, each of which has state of its own in
+a checkpoint.
 
 A case that a release has stored must not change: add another.
 """
@@ -21,20 +22,29 @@ def sgd():
 
 def wide():
     """Buckets below 16 KiB are not compressed."""
-    return cases.compiled(cases.network(keras.layers.Dense(512, "tanh")), keras.optimizers.SGD(0.002))
+    return cases.compiled(
+        cases.network(keras.layers.Dense(512, "tanh")), keras.optimizers.SGD(0.002)
+    )
 
 
 def kfac():
-    return cases.compiled(cases.network(), tfdist.optimizers.KFAC(factor_update_steps=1, inverse_update_steps=3))
+    return cases.compiled(
+        cases.network(), tfdist.optimizers.KFAC(factor_update_steps=1, inverse_update_steps=3)
+    )
 
 
 def spectrain():
-    return cases.compiled(tfdist.pipeline.PipelineModel(cases.network(), schedule="spectrain", balance=[1, 1]), cases.sgd())
+    return cases.compiled(
+        tfdist.pipeline.PipelineModel(cases.network(), schedule="spectrain", balance=[1, 1]),
+        cases.sgd(),
+    )
 
 
 def federated():
     clients = [cases.dataset().shard(2, index) for index in range(2)]
-    return tfdist.sync.FederatedAveraging(outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=clients)
+    return tfdist.sync.FederatedAveraging(
+        outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=clients
+    )
 
 
 # The strategy's arguments, and the model.
@@ -53,10 +63,14 @@ def train(name, folder, epochs):
     from mpi4py import MPI
 
     settings, create_model = FEATURES[name]
-    with mock.patch("socket.gethostname", return_value=f"host{MPI.COMM_WORLD.rank}"):  # compression applies between hosts only
+    # Compression applies between hosts only.
+    with mock.patch("socket.gethostname", return_value=f"host{MPI.COMM_WORLD.rank}"):
         strategy = tfdist.HierarchicalStrategy(**settings())
     with strategy.scope():
         model = create_model()
-    data, resume = None if name == "federated" else cases.dataset(), tfdist.callbacks.CheckpointAndResume(folder, keep=1)
+    data, resume = (
+        None if name == "federated" else cases.dataset(),
+        tfdist.callbacks.CheckpointAndResume(folder, keep=1),
+    )
     history = model.fit(data, epochs=epochs, shuffle=False, verbose=0, callbacks=[resume])
     return {"epochs": history.epoch, "weights": cases.weights_of(model)}

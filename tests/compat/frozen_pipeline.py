@@ -1,6 +1,7 @@
 """A pipeline with a frozen and an unfrozen sublayer, both of which 0.1.0 and 1.0.0 ignored.
 
-With such a release installed, `python -m tests.compat.frozen_pipeline` stores its checkpoint after two epochs.
+With such a release installed, `python -m tests.compat.frozen_pipeline` stores its checkpoint after
+two epochs.
 """
 
 import tempfile
@@ -13,7 +14,9 @@ from tests.compat.write_fixtures import store
 
 
 class Block(keras.layers.Layer):
-    """All sublayers have the same shapes, so state that is loaded into the wrong one raises no error."""
+    """All sublayers have the same shapes, so state that is loaded into the wrong one raises no
+    error.
+    """
 
     def __init__(self, **kwargs):
         super().__init__(**kwargs)
@@ -57,12 +60,19 @@ def adam():
 
 def train(folder, epochs, optimizer=adam, after_compile=lambda model: None):
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
-        model = tfdist.pipeline.PipelineModel(with_changes(network()), ["CPU:0", "CPU:0"], "gpipe", balance=[2, 1])
+        model = tfdist.pipeline.PipelineModel(
+            with_changes(network()), ["CPU:0", "CPU:0"], "gpipe", balance=[2, 1]
+        )
         model.compile(tfdist.optimizers.GlobalClip(optimizer(), global_clipnorm=1e6), "mse")
-    initialized(model.model)  # on Keras 2, those releases also copied the weights in the wrong order
+    # On Keras 2, those releases also copied the weights in the wrong order.
+    initialized(model.model)
     after_compile(model.model)
     model.fit(
-        cases.dataset(), epochs=epochs, shuffle=False, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(folder, keep=1)]
+        cases.dataset(),
+        epochs=epochs,
+        shuffle=False,
+        verbose=0,
+        callbacks=[tfdist.callbacks.CheckpointAndResume(folder, keep=1)],
     )
     return model.model
 

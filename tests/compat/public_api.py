@@ -29,8 +29,13 @@ def parameters(thing):
     function = thing.__init__ if inspect.isclass(thing) else thing
     if not inspect.isroutine(function) or inspect.ismethoddescriptor(function):
         return []
-    found = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
-    return [[each.name, each.kind.name, None if each.default is each.empty else _show(each.default)] for each in found]
+    found = [
+        each for each in inspect.signature(function).parameters.values() if each.name != "self"
+    ]
+    return [
+        [each.name, each.kind.name, None if each.default is each.empty else _show(each.default)]
+        for each in found
+    ]
 
 
 def options():
@@ -47,13 +52,21 @@ def options():
 
 
 def describe(api_page):
-    """The parameters of what tfdist exports, of each name and class member on the API page, and of each command."""
+    """The parameters of what tfdist exports, of each name and class member on the API page, and of
+    each command.
+    """
     names = [f"tfdist.{name}" for name in dir(tfdist)]
     for package in [each for each in map(resolve, names) if hasattr(each, "__path__")]:
-        names += [f"{package.__name__}.{name}" for name, value in vars(package).items() if _is_our_class(value)]
+        names += [
+            f"{package.__name__}.{name}"
+            for name, value in vars(package).items()
+            if _is_our_class(value)
+        ]
     for name, members in _DIRECTIVE.findall(api_page):
         thing = resolve(name)
-        listed = re.findall(r"\w+", members)[1:] or [each for each in vars(thing) if members and not each.startswith("_")]
+        listed = re.findall(r"\w+", members)[1:] or [
+            each for each in vars(thing) if members and not each.startswith("_")
+        ]
         names += [name, *(f"{name}.{member}" for member in listed if hasattr(thing, member))]
     return {name: parameters(resolve(name)) for name in names} | options()
 

@@ -15,7 +15,9 @@ from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import LearningRateScaling
 from tfdist.optimizers import DGC, GlobalClip, LARS
 
-pytestmark = pytest.mark.skipif(KERAS_3, reason="tensorflow-addons and legacy optimizers need the addons stack")
+pytestmark = pytest.mark.skipif(
+    KERAS_3, reason="tensorflow-addons and legacy optimizers need the addons stack"
+)
 
 
 def decoupled(base):
@@ -33,8 +35,12 @@ def optimizers():
         "LAMB": lambda: tfa.optimizers.LAMB(0.01),
         "NovoGrad": lambda: tfa.optimizers.NovoGrad(0.01),
         "MovingAverage": lambda: tfa.optimizers.MovingAverage(legacy.SGD(0.1)),
-        "LARS": lambda: larsw(0.01, learning_rate=0.5, trust_coefficient=0.05, exclude_from_weight_decay=["bias"]),
-        "LARS, clipped": lambda: GlobalClip(larsw(lambda: 0.01, learning_rate=0.5), global_clipnorm=0.1),
+        "LARS": lambda: larsw(
+            0.01, learning_rate=0.5, trust_coefficient=0.05, exclude_from_weight_decay=["bias"]
+        ),
+        "LARS, clipped": lambda: GlobalClip(
+            larsw(lambda: 0.01, learning_rate=0.5), global_clipnorm=0.1
+        ),
         "legacy SGD": lambda: legacy.SGD(0.1, momentum=0.9),
         "legacy Adam": lambda: legacy.Adam(0.01),
     }
@@ -47,8 +53,17 @@ def step(optimizer, weights, gradient):
 
 
 def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
-    kernel, bias = tf.Variable([[3.0, 4.0]], name="dense/kernel"), tf.Variable([2.0, 0.0], name="dense/bias")
-    optimizer = decoupled(LARS)(0.1, learning_rate=1.0, momentum=0.0, trust_coefficient=0.1, exclude_from_weight_decay=["bias"])
+    kernel, bias = (
+        tf.Variable([[3.0, 4.0]], name="dense/kernel"),
+        tf.Variable([2.0, 0.0], name="dense/bias"),
+    )
+    optimizer = decoupled(LARS)(
+        0.1,
+        learning_rate=1.0,
+        momentum=0.0,
+        trust_coefficient=0.1,
+        exclude_from_weight_decay=["bias"],
+    )
     step(optimizer, [kernel, bias], [0.0, 2.0])
     # The norm is 4.5 after the decay, and a step 0.1 of it.
     np.testing.assert_allclose(kernel.numpy(), [[2.7, 3.6 - 0.45]], rtol=1e-6)
@@ -102,13 +117,17 @@ def test_addons_and_legacy_optimizers():
         with scope():
             model = build()
             model.compile(model.grouped, "mse")
-            results.append((model, model.fit(*data, batch_size=12, epochs=2, shuffle=False, verbose=0).history))
+            results.append(
+                (model, model.fit(*data, batch_size=12, epochs=2, shuffle=False, verbose=0).history)
+            )
     assert_same_training(results)
 
 
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovods_own_way_is_left_alone():
-    """Its optimizer all-reduces on Keras 2, so a program that uses only our callbacks is not refused as undistributed."""
+    """Its optimizer all-reduces on Keras 2, so a program that uses only our callbacks is not
+    refused as undistributed.
+    """
     hvd = importlib.import_module("horovod.tensorflow.keras")
     hvd.init()
     model = mlp()

@@ -22,7 +22,11 @@ from tfdist.plans.halving_doubling import halving_doubling
 from tfdist.plans.hierarchical import hierarchical, hierarchical_master
 
 # An option that may be repeated cannot have a string as its default; both values mean no hosts.
-REPEATABLE = [f"tfdist {name}: the default of {flag} was '' and is None" for name in ("check", "run") for flag in ("-H", "--hosts")]
+REPEATABLE = [
+    f"tfdist {name}: the default of {flag} was '' and is None"
+    for name in ("check", "run")
+    for flag in ("-H", "--hosts")
+]
 # Each has its upgrade step in the changelog.
 CHANGED_DEFAULTS = {
     "0.1.0": [
@@ -42,7 +46,9 @@ def differences(name, before, now):
     for position, (argument, kind, default) in enumerate(before):
         if argument not in defaults:
             yield f"{name}: {argument} is missing"
-        elif kind.startswith("POSITIONAL") and by_position[position : position + 1] != [successors.get(argument, argument)]:
+        elif kind.startswith("POSITIONAL") and by_position[position : position + 1] != [
+            successors.get(argument, argument)
+        ]:
             yield f"{name}: {argument} has moved"
         elif default not in (None, defaults[argument]):
             yield f"{name}: the default of {argument} was {default} and is {defaults[argument]}"
@@ -53,9 +59,17 @@ def differences(name, before, now):
 
 
 def test_differences_are_noticed():
-    a, b, c = ["a", "POSITIONAL_OR_KEYWORD", None], ["b", "POSITIONAL_OR_KEYWORD", "1"], ["c", "KEYWORD_ONLY", None]
+    a, b, c = (
+        ["a", "POSITIONAL_OR_KEYWORD", None],
+        ["b", "POSITIONAL_OR_KEYWORD", "1"],
+        ["c", "KEYWORD_ONLY", None],
+    )
     assert list(differences("f", [a], [a, b])) == []
-    assert list(differences("f", [a, b], [b, c])) == ["f: a is missing", "f: b has moved", "f: c is new and required"]
+    assert list(differences("f", [a, b], [b, c])) == [
+        "f: a is missing",
+        "f: b has moved",
+        "f: c is new and required",
+    ]
 
 
 @pytest.mark.skipif(not KERAS_3, reason="a class of Keras 2 does not tell its arguments")
@@ -66,8 +80,16 @@ def test_nothing_public_is_missing(release):
         api = json.loads(file.read("api.json"))
     commands, found = public_api.options(), []
     for name, before in api.items():
-        found += differences(name, before, commands[name] if " " in name else public_api.parameters(public_api.resolve(name)))
-    assert {"tfdist.HierarchicalStrategy.rank", "tfdist.optimizers.LARS", "tfdist run"} <= api.keys()
+        found += differences(
+            name,
+            before,
+            commands[name] if " " in name else public_api.parameters(public_api.resolve(name)),
+        )
+    assert {
+        "tfdist.HierarchicalStrategy.rank",
+        "tfdist.optimizers.LARS",
+        "tfdist run",
+    } <= api.keys()
     assert found == CHANGED_DEFAULTS.get(release, [])
 
 
@@ -95,7 +117,11 @@ def test_an_old_argument_sets_its_successor(cls, others, old, new, value):
 
 def test_a_renamed_argument_has_kept_its_position():
     handover = OptimizerHandover(3, 2, (1, 4))
-    assert (handover.center_epoch, handover.period_epochs, handover.interval_epochs) == (3, 2, (1, 4))
+    assert (handover.center_epoch, handover.period_epochs, handover.interval_epochs) == (
+        3,
+        2,
+        (1, 4),
+    )
     assert OptimizerRestart(None, 2).every_epochs == 2
     assert PolynomialDecay(8, 1, 0.25).minimum == 0.25
 
@@ -118,18 +144,24 @@ OLD_NAMES = {
 @pytest.mark.parametrize("old", sorted(MOVED_MODULES.keys() - {"tfdist.collectives"}))
 def test_a_moved_module_has_the_objects_of_its_successor(old):
     name, module = OLD_NAMES.get(old, old.rpartition(".")[2]), importlib.import_module(old)
-    with pytest.warns(DeprecationWarning, match=f"{old}.{name} is deprecated: use {MOVED_MODULES[old]}.{name}") as caught:
+    with pytest.warns(
+        DeprecationWarning, match=f"{old}.{name} is deprecated: use {MOVED_MODULES[old]}.{name}"
+    ) as caught:
         assert getattr(module, name) is getattr(importlib.import_module(MOVED_MODULES[old]), name)
     assert [warning.filename for warning in caught] == [__file__]
     assert not hasattr(module, "no_such_name")
 
 
 def test_the_strategy_keeps_its_import_path():
-    assert importlib.import_module("tfdist.strategy").HierarchicalStrategy is tfdist.HierarchicalStrategy
+    assert (
+        importlib.import_module("tfdist.strategy").HierarchicalStrategy
+        is tfdist.HierarchicalStrategy
+    )
 
 
 def test_a_moved_module_is_an_attribute_of_its_package(monkeypatch):
-    monkeypatch.delitem(vars(tfdist.collectives), "ring", raising=False)  # as if nobody had imported it
+    # As if nobody had imported it.
+    monkeypatch.delitem(vars(tfdist.collectives), "ring", raising=False)
     assert tfdist.collectives.ring.__name__ == "tfdist.collectives.ring"
 
 
@@ -143,7 +175,9 @@ def test_hosts_all_reduce_by_the_plan_that_is_given(make):
     for transfers in rounds:
         before = arrays.copy()
         for source, destination, start, stop, add in transfers:
-            arrays[destination, start:stop] = before[source, start:stop] + add * arrays[destination, start:stop]
+            arrays[destination, start:stop] = (
+                before[source, start:stop] + add * arrays[destination, start:stop]
+            )
     assert (arrays == expected).all()
 
 
@@ -151,13 +185,24 @@ def test_spectrain_staleness_is_the_formula_of_the_paper():
     with pytest.warns(DeprecationWarning, match="use count_staleness"):
         from tfdist.pipeline.schedule import spectrain_staleness
     for stages in range(1, 7):
-        forward, backward = [k // 2 + stages - k - 1 for k in range(stages)], [k // 2 for k in range(stages)]
+        forward, backward = (
+            [k // 2 + stages - k - 1 for k in range(stages)],
+            [k // 2 for k in range(stages)],
+        )
         assert spectrain_staleness(stages) == schedule.Staleness(tuple(forward), tuple(backward))
 
 
 def plan(folder, *options):
     (folder / "sizes.json").write_text(json.dumps([1000] * 4))
-    arguments = ["plan", str(folder / "sizes.json"), "--network", str(folder / "network.json"), "--max-devices", "2", "--json"]
+    arguments = [
+        "plan",
+        str(folder / "sizes.json"),
+        "--network",
+        str(folder / "network.json"),
+        "--max-devices",
+        "2",
+        "--json",
+    ]
     result = CliRunner().invoke(app, [*arguments, *options], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
@@ -171,9 +216,15 @@ def test_a_saved_network_is_read(release, tmp_path):
 
 
 def test_fusion_bytes_of_plan_sets_the_buckets(tmp_path):
-    latency_s = json.loads((unpack("0.1.0", tmp_path, keras_3=True) / "network.json").read_text())["inside"]["latency_s"]
+    latency_s = json.loads((unpack("0.1.0", tmp_path, keras_3=True) / "network.json").read_text())[
+        "inside"
+    ]["latency_s"]
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("ignore")  # as Python does for a command
-        fused, single = (plan(tmp_path, *options)["predicted_s"]["2"]["ring"] for options in ([], ["--fusion-bytes", "0"]))
+        fused, single = (
+            plan(tmp_path, *options)["predicted_s"]["2"]["ring"]
+            for options in ([], ["--fusion-bytes", "0"])
+        )
     assert [warning.category for warning in caught] == [DeprecationWarning]
-    assert single - fused == pytest.approx(3 * 2 * latency_s)  # three more buckets, of two rounds each
+    # Three more buckets, of two rounds each.
+    assert single - fused == pytest.approx(3 * 2 * latency_s)

@@ -21,10 +21,15 @@ def build(kind=keras.Sequential):
 
 @on_ranks(Layout())
 def test_the_first_callback_may_be_created_in_the_call():
-    """Python has looked up `fit` by then; a process of its own, in which no callback was created before."""
+    """Python has looked up `fit` by then.
+
+    A process of its own, in which no callback was created before.
+    """
     model = build()
     for _ in range(2):
-        history = model.fit(X, X[:, :1], 4, verbose=0, callbacks=[callbacks.LearningRateScaling(2)]).history
+        history = model.fit(
+            X, X[:, :1], 4, verbose=0, callbacks=[callbacks.LearningRateScaling(2)]
+        ).history
         assert history["learning_rate"] == pytest.approx([0.2])
 
 
@@ -33,7 +38,9 @@ class CustomFit(keras.Sequential):
 
     def fit(self, x, y, callbacks):
         steps = len(x) // 4
-        dataset = self.distribute_strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((x, y)).batch(4))
+        dataset = self.distribute_strategy.experimental_distribute_dataset(
+            tf.data.Dataset.from_tensor_slices((x, y)).batch(4)
+        )
         self.make_train_function()
         listeners = keras.callbacks.CallbackList(callbacks, model=self, epochs=1, steps=steps)
         listeners.on_train_begin()
@@ -66,7 +73,10 @@ def test_a_model_may_override_fit():
 def test_a_model_with_its_own_fit_need_not_be_compiled():
     class Uncompiled(keras.Model):
         def fit(self, dataset):
-            return [batch.numpy().tolist() for batch in self.distribute_strategy.experimental_distribute_dataset(dataset)]
+            return [
+                batch.numpy().tolist()
+                for batch in self.distribute_strategy.experimental_distribute_dataset(dataset)
+            ]
 
     with tfdist.HierarchicalStrategy(["CPU:0"]).scope():
         model = Uncompiled()

@@ -1,4 +1,6 @@
-"""The checkpoint of a pipeline that ignored `trainable` resumes, and each weight keeps its own optimizer state."""
+"""The checkpoint of a pipeline that ignored `trainable` resumes, and each weight keeps its own
+optimizer state.
+"""
 
 import keras
 import numpy as np
@@ -18,7 +20,9 @@ from tfdist.state.training_state import build_optimizers, signature, training_va
 
 
 def plain_weights():
-    """Two epochs with the weights that the old release trained, and one with those that the script asks for."""
+    """Two epochs with the weights that the old release trained, and one with those that the script
+    asks for.
+    """
     model, optimizer = frozen_pipeline.network(), frozen_pipeline.adam()
     before = list(model.trainable_weights)
     after = list(frozen_pipeline.with_changes(model).trainable_weights)
@@ -43,18 +47,24 @@ def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
 @pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 ignores what is frozen after `compile`")
 def test_a_change_after_compile_is_ignored(tmp_path, caplog):
     folder = unpack("frozen_pipeline/1.0.0", tmp_path)
-    frozen_pipeline.train(folder, 2, after_compile=lambda model: setattr(model.get_layer("first"), "trainable", False))
+    frozen_pipeline.train(
+        folder, 2, after_compile=lambda model: setattr(model.get_layer("first"), "trainable", False)
+    )
     assert "may have trained frozen weights" in caplog.text
 
 
 def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_path):
     (path,) = unpack("frozen_pipeline/1.0.0", tmp_path).glob("*.tfdist")
-    last = [weight.numpy() for weight in frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2))]
+    last = [
+        weight.numpy() for weight in frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2))
+    ]
     with np.load(path) as file:
         arrays = dict(file) | {f"last{index}": 2 * file[f"v{index}"] for index in range(len(last))}
     with path.open("wb") as file:
         np.savez(file, **arrays)
-    for found, expected in zip(frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2)), last, strict=True):
+    for found, expected in zip(
+        frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2)), last, strict=True
+    ):
         np.testing.assert_array_equal(found.numpy(), 2 * expected)
 
 
@@ -68,15 +78,23 @@ class Constant(keras.optimizers.schedules.LearningRateSchedule):
 OPTIMIZERS = {
     "ema": lambda: keras.optimizers.Adam(Constant(), use_ema=True),
     "adafactor": keras.optimizers.Adafactor,
-    "other": lambda: keras.optimizers.Muon(exclude_layers=["last/kernel"]) if KERAS_3 else keras.optimizers.legacy.Adam(Constant()),
+    "other": lambda: (
+        keras.optimizers.Muon(exclude_layers=["last/kernel"])
+        if KERAS_3
+        else keras.optimizers.legacy.Adam(Constant())
+    ),
     **cases.OPTIMIZERS,
-    "global_clip": lambda: GlobalClip(cases.sgd(), clipnorm=0.3),  # the global norm depends on what is frozen
+    # The global norm depends on what is frozen.
+    "global_clip": lambda: GlobalClip(cases.sgd(), clipnorm=0.3),
 }
 
 
 def numbered(model):
     """The arrays of a checkpoint in which each variable has a value of its own."""
-    return {f"v{index}": np.full(each.shape, index + 1.0) for index, each in enumerate(training_variables(model))}
+    return {
+        f"v{index}": np.full(each.shape, index + 1.0)
+        for index, each in enumerate(training_variables(model))
+    }
 
 
 def load(model, arrays):
@@ -85,9 +103,13 @@ def load(model, arrays):
 
 
 def after_updates(model):
-    """The weights that are trainable with and without the changes, after updates that depend on their optimizer state."""
+    """The weights that are trainable with and without the changes, after updates that depend on
+    their optimizer state.
+    """
     for _ in range(2):
-        model.optimizer.apply_gradients([(tf.constant(cases.wave(tuple(w.shape), 1)), w) for w in model.trainable_variables])
+        model.optimizer.apply_gradients(
+            [(tf.constant(cases.wave(tuple(w.shape), 1)), w) for w in model.trainable_variables]
+        )
     layers = [model.model.get_layer("block").parts[2], model.model.get_layer("last")]
     return np.concatenate([weight.ravel() for layer in layers for weight in layer.get_weights()])
 
@@ -100,15 +122,23 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         build_optimizers(cases.compiled(model, OPTIMIZERS[name]()), Checkpoint({}, {}))
         return model
 
-    old, new = built(frozen_pipeline.network()), built(frozen_pipeline.with_changes(frozen_pipeline.network()))
-    arrays = numbered(old) | {"kept own 0/0, 64 bytes/rest": np.ones(16), "kept v 0/steps": np.ones(())}
+    old, new = (
+        built(frozen_pipeline.network()),
+        built(frozen_pipeline.with_changes(frozen_pipeline.network())),
+    )
+    arrays = numbered(old) | {
+        "kept own 0/0, 64 bytes/rest": np.ones(16),
+        "kept v 0/steps": np.ones(()),
+    }
     migrated = adapt(Checkpoint({"format": 3, "model": signature(old)}, arrays), new, "")
     shapes = {f"v{index}": tuple(each.shape) for index, each in enumerate(training_variables(new))}
     assert migrated.shapes == shapes | {"kept v 0/steps": ()}
     load(old, arrays)
     load(new, migrated.arrays)
     if name != "ema":
-        np.testing.assert_allclose(after_updates(new), after_updates(old), rtol=1e-6, equal_nan=False)
+        np.testing.assert_allclose(
+            after_updates(new), after_updates(old), rtol=1e-6, equal_nan=False
+        )
     else:
         unfrozen = new.model.get_layer("block").parts[-1].kernel
         saved = unfrozen.numpy()
@@ -127,32 +157,53 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
         return network
 
     def built(changed):
-        model = PipelineModel(change(frozen_pipeline.network(), changed), ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+        model = PipelineModel(
+            change(frozen_pipeline.network(), changed), ["CPU:0"] * 2, "gpipe", balance=[2, 1]
+        )
         change(model.model, repeated)
         build_optimizers(cases.compiled(model, cases.sgd()), Checkpoint({}, {}))
         return model
 
     def state(model):
         """Each weight's first element, and that of its momentum."""
-        momentums = dict(zip(map(id, model.trainable_variables), model.optimizer.momentums, strict=True))
+        momentums = dict(
+            zip(map(id, model.trainable_variables), model.optimizer.momentums, strict=True)
+        )
         return [
-            (weight.numpy().flat[0], momentums[id(weight)].numpy().flat[0] if id(weight) in momentums else 0)
+            (
+                weight.numpy().flat[0],
+                momentums[id(weight)].numpy().flat[0] if id(weight) in momentums else 0,
+            )
             for weight in frozen_pipeline.weights(model.model)
         ]
 
     old, new = built(()), built((0, 3))
     load(old, numbered(old))
-    load(new, adapt(Checkpoint({"format": 3, "model": signature(old)}, numbered(old)), new, "").arrays)
-    assert state(new) == [(weight, 0 if index in (2, 3) else momentum) for index, (weight, momentum) in enumerate(state(old))]
+    load(
+        new,
+        adapt(Checkpoint({"format": 3, "model": signature(old)}, numbered(old)), new, "").arrays,
+    )
+    assert state(new) == [
+        (weight, 0 if index in (2, 3) else momentum)
+        for index, (weight, momentum) in enumerate(state(old))
+    ]
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_assignments_to_the_copy_act_as_they_did_on_a_plain_clone(seed):
     changed = frozen_pipeline.with_changes(frozen_pipeline.network())
-    old, new = (PipelineModel(each, ["CPU:0"] * 2, "gpipe", balance=[2, 1]) for each in (frozen_pipeline.network(), changed))
+    old, new = (
+        PipelineModel(each, ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+        for each in (frozen_pipeline.network(), changed)
+    )
 
     def layers(model):
-        return [model, model.model, model.model.get_layer("block"), *model.model.get_layer("block").parts]
+        return [
+            model,
+            model.model,
+            model.model.get_layer("block"),
+            *model.model.get_layer("block").parts,
+        ]
 
     def trained(model):
         clone = plain_clone_of(model)
@@ -167,7 +218,9 @@ def test_assignments_to_the_copy_act_as_they_did_on_a_plain_clone(seed):
 class Nested(keras.layers.Layer):
     def __init__(self, **kwargs):
         super().__init__(**kwargs)
-        self.inner = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2, trainable=False), keras.layers.Dense(2)])
+        self.inner = keras.Sequential(
+            [keras.Input((2,)), keras.layers.Dense(2, trainable=False), keras.layers.Dense(2)]
+        )
 
     def build(self, input_shape):
         self.built = True
@@ -180,7 +233,9 @@ def test_unfreezing_what_a_plain_clone_had_not_frozen():
     """Keras 3 skips that assignment, so a sublayer that its constructor froze stayed frozen."""
     counts = []
     for is_frozen in (False, True):
-        network = keras.Sequential([keras.Input((2,)), Nested(name="nested"), keras.layers.Dense(1)])
+        network = keras.Sequential(
+            [keras.Input((2,)), Nested(name="nested"), keras.layers.Dense(1)]
+        )
         if is_frozen:
             network.get_layer("nested").inner.trainable = False
         model = PipelineModel(network, ["CPU:0"] * 2, "gpipe", balance=[1, 1])
@@ -197,7 +252,12 @@ def test_another_layer_may_set_trainable_before_it_is_initialized():
             self.trainable = False
             super().__init__(trainable=self.trainable)
 
-    model = PipelineModel(frozen_pipeline.with_changes(frozen_pipeline.network()), ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+    model = PipelineModel(
+        frozen_pipeline.with_changes(frozen_pipeline.network()),
+        ["CPU:0"] * 2,
+        "gpipe",
+        balance=[2, 1],
+    )
     assert plain_clone_of(model)
     assert not Early().trainable
 

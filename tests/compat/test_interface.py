@@ -23,21 +23,43 @@ DIRECTIVE = re.compile(r"\.\. auto(?:class|function|exception):: (\S+)(?:\n   :m
 @pytest.mark.skipif(not KERAS_3, reason="a class of Keras 2 does not tell its arguments")
 def test_the_interface_is_what_the_file_says():
     changed = set(INTERFACE.read_text().splitlines()) ^ set(interface())
-    assert not changed, f"If this is meant, run python -m tests.compat.test_interface: {sorted(changed)}"
+    assert not changed, (
+        f"If this is meant, run python -m tests.compat.test_interface: {sorted(changed)}"
+    )
 
 
 def test_each_public_name_is_shown_in_code_that_runs():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    blocks = [block for page in pages for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)]
-    sources = [path.read_text() for folder in ("tfdist", "callbacks") for path in (ROOT / folder).rglob("*.py")]
-    lines = [line for text in sources for line in re.findall(r"^ *(?:>>>|\.\.\.) (.*)", text, re.MULTILINE)]
-    shown = "\n".join([*blocks, *lines, *(path.read_text() for path in (ROOT / "examples").glob("*.py"))])
-    names = {line.partition("(")[0].rpartition(".")[2] for line in interface() if " " not in line.partition("(")[0]}
+    blocks = [
+        block
+        for page in pages
+        for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
+    ]
+    sources = [
+        path.read_text()
+        for folder in ("tfdist", "callbacks")
+        for path in (ROOT / folder).rglob("*.py")
+    ]
+    lines = [
+        line
+        for text in sources
+        for line in re.findall(r"^ *(?:>>>|\.\.\.) (.*)", text, re.MULTILINE)
+    ]
+    shown = "\n".join(
+        [*blocks, *lines, *(path.read_text() for path in (ROOT / "examples").glob("*.py"))]
+    )
+    names = {
+        line.partition("(")[0].rpartition(".")[2]
+        for line in interface()
+        if " " not in line.partition("(")[0]
+    }
     assert not sorted(name for name in names if not re.search(rf"\b{name}\b", shown))
 
 
 def interface():
-    """A line for each name that docs/api.md lists, with its signature, and for each option of the command."""
+    """A line for each name that docs/api.md lists, with its signature, and for each option of the
+    command.
+    """
     for name, members in DIRECTIVE.findall(API.read_text()):
         module, _, last = name.rpartition(".")
         thing = getattr(importlib.import_module(module), last)
@@ -53,7 +75,11 @@ def signature(thing):
     if not callable(thing) or (isinstance(thing, type) and issubclass(thing, Exception)):
         return ""
     given = inspect.signature(thing)
-    parameters = [each.replace(annotation=each.empty) for name, each in given.parameters.items() if name != "self"]
+    parameters = [
+        each.replace(annotation=each.empty)
+        for name, each in given.parameters.items()
+        if name != "self"
+    ]
     return str(given.replace(parameters=parameters, return_annotation=given.empty))
 
 

@@ -1,4 +1,6 @@
-"""Every private name of Keras and TensorFlow that the package reads, sets or overrides: what a new version may break."""
+"""Every private name of Keras and TensorFlow that the package reads, sets or overrides: what a new
+version may break.
+"""
 
 import ast
 import importlib
@@ -16,14 +18,19 @@ ROW = re.compile(r"^\| ([\w.]+) \| (`.*`) \|", re.MULTILINE)
 OTHER_STACK = "## Keras 2" if KERAS_3 else "## Keras 3"
 # Of Python, tensorflow-addons, Horovod, and Keras 3.16 alone; and parts of names of ours.
 OTHERS = set(
-    "_backend_maybe_overwrite_model_variables "
-    "_getframe _current_frames _asdict _replace _exit _get_unbuilt_components _do_use_weight_decay _decayed_wd _allreduce_grads"
-    " _hyper_ _slots_ _on_batch _noinline _compile _self_ _mask _tfdist_collective _tfdist_outside_xla"
-    " _class _output_shapes _gradient_op_type".split()
+    (
+        "_backend_maybe_overwrite_model_variables _getframe _current_frames _asdict _replace "
+        "_exit _get_unbuilt_components _do_use_weight_decay _decayed_wd _allreduce_grads _hyper_ "
+        "_slots_ _on_batch _noinline _compile _self_ _mask _tfdist_collective _tfdist_outside_xla"
+        " _class _output_shapes _gradient_op_type"
+    ).split()
 )
 
 
-@pytest.mark.parametrize(("module", "names"), ROW.findall(re.sub(rf"{OTHER_STACK}.*?(?=\n## )", "", PAGE, flags=re.DOTALL)))
+@pytest.mark.parametrize(
+    ("module", "names"),
+    ROW.findall(re.sub(rf"{OTHER_STACK}.*?(?=\n## )", "", PAGE, flags=re.DOTALL)),
+)
 def test_this_version_has_them(module, names):
     package = module.partition(".")[0]
     pytest.importorskip(package, reason=f"{package} is not installed in this environment")
@@ -41,7 +48,11 @@ def test_none_is_left_out():
             elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
                 defined.add(node.id)
             elif isinstance(node, ast.Attribute):
-                (defined if isinstance(node.ctx, ast.Store) and getattr(node.value, "id", "") == "self" else used).add(node.attr)
+                (
+                    defined
+                    if isinstance(node.ctx, ast.Store) and getattr(node.value, "id", "") == "self"
+                    else used
+                ).add(node.attr)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 used.add(node.value)
     private = {name for name in used - defined if re.fullmatch(r"_[a-z]\w*", name)}

@@ -1,4 +1,6 @@
-"""What an earlier release has stored opens, and training resumes from it as it did in that release."""
+"""What an earlier release has stored opens, and training resumes from it as it did in that
+release.
+"""
 
 import json
 import logging.handlers
@@ -23,7 +25,11 @@ TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}
 def saved_models():
     for release in RELEASES:
         with archive(release) as file:
-            yield from ((release, name.removesuffix(".keras")) for name in sorted(file.namelist()) if name.endswith(".keras"))
+            yield from (
+                (release, name.removesuffix(".keras"))
+                for name in sorted(file.namelist())
+                if name.endswith(".keras")
+            )
 
 
 def assert_close(found, expected, path):
@@ -41,7 +47,8 @@ def assert_close(found, expected, path):
 def assert_resumes(release, name, strategy, folder):
     checkpoints = unpack(release, folder) / "checkpoints"
     expected = json.loads((checkpoints / f"{name}.json").read_text())
-    assert expected["steps"] < 4 * cases.EPOCHS  # a training that starts over would end with the same weights
+    # A training that starts over would end with the same weights.
+    assert expected["steps"] < 4 * cases.EPOCHS
     assert_close(cases.train(name, strategy, checkpoints / name), expected, f"{release}/{name}")
 
 
@@ -52,11 +59,18 @@ def test_a_saved_model_continues_training(release, name, tmp_path):
     assert_close(cases.weights_of(model), json.loads((tmp_path / f"{name}.json").read_text()), name)
 
 
-@pytest.mark.parametrize("name", [name for name, case in cases.TRAININGS.items() if case.ranks == 1])
+@pytest.mark.parametrize(
+    "name", [name for name, case in cases.TRAININGS.items() if case.ranks == 1]
+)
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     caplog.set_level(logging.WARNING, "tfdist")
-    assert_resumes(release, name, tf.distribute.get_strategy() if name == "pipeline" else tfdist.HierarchicalStrategy(), tmp_path)
+    assert_resumes(
+        release,
+        name,
+        tf.distribute.get_strategy() if name == "pipeline" else tfdist.HierarchicalStrategy(),
+        tmp_path,
+    )
     assert ("tfdist 0.1.0" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
 
 
@@ -65,9 +79,13 @@ def test_checkpoints_of_two_ranks_resume():
     strategy = tfdist.HierarchicalStrategy()
     for release in RELEASES:
         for name in (name for name, case in cases.TRAININGS.items() if case.ranks == 2):
-            assert_resumes(release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}"))
+            assert_resumes(
+                release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}")
+            )
     for number in range(4, FORMAT + 1):
-        assert_resumes(f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}"))
+        assert_resumes(
+            f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}")
+        )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -79,17 +97,28 @@ def test_the_state_of_each_feature_resumes():
         for name in feature_cases.FEATURES:
             found = feature_cases.train(name, folder / name, 3)
             assert found["epochs"] == [2]
-            assert_close(found, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}")
-    assert not [record.getMessage() for record in logged.buffer if "AutoGraph" in record.getMessage()]
+            assert_close(
+                found, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}"
+            )
+    assert not [
+        record.getMessage() for record in logged.buffer if "AutoGraph" in record.getMessage()
+    ]
 
 
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
     folder = unpack("0.1.0", tmp_path) / "checkpoints" / "rmsprop_to_sgd"
     model = cases.compiled(cases.network(), cases.sgd())
     with pytest.raises(CheckpointError, match=" in the file, SGD here"):
-        model.fit(cases.dataset(), shuffle=False, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(folder)])
+        model.fit(
+            cases.dataset(),
+            shuffle=False,
+            verbose=0,
+            callbacks=[tfdist.callbacks.CheckpointAndResume(folder)],
+        )
 
 
 def test_every_callback_is_in_the_stored_training(tmp_path):
     public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
-    assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {"CheckpointAndResume"}
+    assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {
+        "CheckpointAndResume"
+    }

@@ -1,6 +1,8 @@
-"""Programs that train with `tf_keras`, programs that only have it installed, and a Keras that tfdist cannot distribute.
+"""Programs that train with `tf_keras`, programs that only have it installed, and a Keras that
+tfdist cannot distribute.
 
-A process chooses its Keras once, so this module imports neither Keras nor the parts of tfdist that need it.
+A process chooses its Keras once, so this module imports neither Keras nor the parts of tfdist that
+need it.
 """
 
 import importlib.metadata
@@ -20,8 +22,13 @@ from tests.references import once
 from tfdist._compat.versions import name_stack
 from tfdist.errors import InvalidArgumentError, LaunchError
 
-if name_stack({"tensorflow": tf.__version__, "keras": importlib.metadata.version("keras")}) != "current":
-    pytest.skip("tf_keras is tested beside the supported versions of Keras 3", allow_module_level=True)
+if (
+    name_stack({"tensorflow": tf.__version__, "keras": importlib.metadata.version("keras")})
+    != "current"
+):
+    pytest.skip(
+        "tf_keras is tested beside the supported versions of Keras 3", allow_module_level=True
+    )
 
 # In batches of 8, the last one has 3 samples: the replicas' shares differ.
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
@@ -33,7 +40,13 @@ def with_custom_step(keras):
         def train_step(self, data):
             with tf.GradientTape() as tape:
                 error = tf.reduce_mean(tf.abs(self(data[0]) - data[1]))
-            self.optimizer.apply_gradients(zip(tape.gradient(error, self.trainable_weights), self.trainable_weights, strict=True))
+            self.optimizer.apply_gradients(
+                zip(
+                    tape.gradient(error, self.trainable_weights),
+                    self.trainable_weights,
+                    strict=True,
+                )
+            )
             return {}
 
     return Model
@@ -42,13 +55,17 @@ def with_custom_step(keras):
 def build(keras, cls=None):
     inputs = outputs = keras.Input((4,))
     for units in (3, 1):
-        outputs = keras.layers.Dense(units, "tanh", kernel_initializer=keras.initializers.GlorotUniform(units))(outputs)
+        outputs = keras.layers.Dense(
+            units, "tanh", kernel_initializer=keras.initializers.GlorotUniform(units)
+        )(outputs)
     return (cls or keras.Model)(inputs, outputs)
 
 
 def fit(model, optimizer, *callbacks):
     model.compile(optimizer, "mse", metrics=["mae"])
-    history = model.fit(X, Y, batch_size=8, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks)).history
+    history = model.fit(
+        X, Y, batch_size=8, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks)
+    ).history
     return [*model.get_weights(), *history.values()]
 
 
@@ -63,7 +80,9 @@ def assert_refused(strategy, keras):
     remedy = f"TFDIST_KERAS={keras.__name__} "
     with strategy.scope():
         model, optimizer = build(keras), keras.optimizers.SGD()
-        with pytest.raises(LaunchError, match=f"{remedy}.*package='{keras.__name__}', method='fit'"):
+        with pytest.raises(
+            LaunchError, match=f"{remedy}.*package='{keras.__name__}', method='fit'"
+        ):
             fit(model, optimizer)
     with pytest.raises(LaunchError, match=f"{remedy}.*package='{keras.__name__}', optimizer='SGD'"):
         strategy.run(lambda: optimizer.apply_gradients([(tf.ones(1), model.trainable_weights[-1])]))
@@ -76,14 +95,29 @@ def tf_keras_program():
     from tfdist._compat.keras_version import choice
 
     # An early choice fails with a traceback that names the line which needed Keras.
-    with mock.patch.object(choice, "resolve", side_effect=AssertionError("Keras was chosen before the program used one")):
+    with mock.patch.object(
+        choice,
+        "resolve",
+        side_effect=AssertionError("Keras was chosen before the program used one"),
+    ):
         strategy = tfdist.distribute()
-        next(iter(strategy.experimental_distribute_dataset(tfdist.data.rampable(tf.data.Dataset.range(8), 4))))
+        next(
+            iter(
+                strategy.experimental_distribute_dataset(
+                    tfdist.data.rampable(tf.data.Dataset.range(8), 4)
+                )
+            )
+        )
 
     def train():
         model = build(tf.keras)
-        found = [*fit(model, tf.keras.optimizers.Adam(0.01, clipnorm=0.1)), model.predict(X, batch_size=8, verbose=0)]
-        found += fit(build(tf.keras, with_custom_step(tf.keras)), tf.keras.optimizers.legacy.SGD(0.1))
+        found = [
+            *fit(model, tf.keras.optimizers.Adam(0.01, clipnorm=0.1)),
+            model.predict(X, batch_size=8, verbose=0),
+        ]
+        found += fit(
+            build(tf.keras, with_custom_step(tf.keras)), tf.keras.optimizers.legacy.SGD(0.1)
+        )
         optimizer, decay = tfdist.optimizers.LARS(1.0), tfdist.callbacks.CosineAnnealing(T_0=2)
         assert isinstance(optimizer, tf_keras.optimizers.Optimizer)
         assert isinstance(decay, tf_keras.callbacks.Callback)
@@ -103,7 +137,11 @@ def keras_3_program():
     import keras
     import tf_keras
 
-    assert_as_one_process(lambda: fit(build(keras), tfdist.optimizers.LARS(1.0), tfdist.callbacks.CosineAnnealing(T_0=2)))
+    assert_as_one_process(
+        lambda: fit(
+            build(keras), tfdist.optimizers.LARS(1.0), tfdist.callbacks.CosineAnnealing(T_0=2)
+        )
+    )
     assert_refused(strategy, tf_keras)
 
 
@@ -150,7 +188,10 @@ def choices():
     for package in (keras, tf_keras):
         with mock.patch.dict(os.environ, TFDIST_KERAS=package.__name__):
             assert KerasChoice().chosen is package
-    with mock.patch.dict(os.environ, TFDIST_KERAS="2"), refused(InvalidArgumentError, TFDIST_KERAS="2"):
+    with (
+        mock.patch.dict(os.environ, TFDIST_KERAS="2"),
+        refused(InvalidArgumentError, TFDIST_KERAS="2"),
+    ):
         KerasChoice()
 
 
@@ -167,5 +208,8 @@ def test_tf_keras_imported_after_the_choice_is_refused():
 
 
 def test_another_backend_is_refused_by_name():
-    with mock.patch("keras.backend.backend", return_value="jax"), refused(LaunchError, backend="jax"):
+    with (
+        mock.patch("keras.backend.backend", return_value="jax"),
+        refused(LaunchError, backend="jax"),
+    ):
         tfdist.HierarchicalStrategy()

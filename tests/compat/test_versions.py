@@ -44,7 +44,10 @@ def test_what_is_installed_is_what_is_tested():
 @on_ranks(Layout(1, 1))
 def test_newer_versions_are_warned_of_and_work():
     newer = {"tensorflow": "2.99.0", "keras": "3.99.0"}
-    with mock.patch.object(assembly, "versions", return_value=newer), unittest.TestCase().assertLogs("tfdist.strategy") as logs:
+    with (
+        mock.patch.object(assembly, "versions", return_value=newer),
+        unittest.TestCase().assertLogs("tfdist.strategy") as logs,
+    ):
         assert tfdist.HierarchicalStrategy().size == 1
     assert "tested with older versions" in logs.output[0]
     assert "2.99.0" in logs.output[0]

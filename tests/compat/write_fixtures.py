@@ -1,4 +1,6 @@
-"""Stores what a release writes, for the tests of this folder. Run it for each new release, on Keras 3 and on Keras 2:
+"""Stores what a release writes, for the tests of this folder.
+
+Run it for each new release, on Keras 3 and on Keras 2:
 
     git worktree add ../release COMMIT            # 0.1.0 is 85692dc, 1.0.0 is 362f4b6
     .venv/bin/python tests/compat/write_fixtures.py ../release
@@ -13,9 +15,11 @@ It needs mpirun. Each run writes fixtures/VERSION-kerasN.zip:
     api.json             the public names, with their parameters (Keras 3 only)
     network.json         what `tfdist plan --save-network` has measured (Keras 3 only)
 
-Since 1.0.0 it also writes fixtures/features/VERSION-kerasN.zip, with such a folder and outcome for each of feature_cases.py.
+Since 1.0.0 it also writes fixtures/features/VERSION-kerasN.zip, with such a folder and outcome for
+each of feature_cases.py.
 
-A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with a training whose ranks have shards:
+A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with a
+training whose ranks have shards:
 
     mpirun -np 2 python tests/compat/write_fixtures.py --format EMPTY_FOLDER
 """
@@ -35,10 +39,15 @@ KERAS = importlib.metadata.version("keras").partition(".")[0]
 
 
 def store(folder, name):
-    """Archives a folder as a fixture. A development build has the last release's version, and must not replace what that wrote."""
+    """Archives a folder as a fixture.
+
+    A development build has the last release's version, and must not replace what that wrote.
+    """
     path = FIXTURES / f"{name}-keras{KERAS}.zip"
     if path.exists():
-        raise FileExistsError(f"{path} exists. Remove it first, but only if it is not that of a release.")
+        raise FileExistsError(
+            f"{path} exists. Remove it first, but only if it is not that of a release."
+        )
     shutil.make_archive(str(path.with_suffix("")), "zip", folder)
 
 
@@ -52,14 +61,19 @@ def write_checkpoints(out, ranks, only=None):
     for name, case in cases.TRAININGS.items():
         if case.ranks != ranks or only not in (None, name):
             continue
-        strategy, folder = tf.distribute.get_strategy() if name == "pipeline" else shared, out / "checkpoints" / name
+        strategy, folder = (
+            tf.distribute.get_strategy() if name == "pipeline" else shared,
+            out / "checkpoints" / name,
+        )
         outcome = cases.train(name, strategy, folder, interrupt=True)
         if outcome is None:
             copy = out.parent / "resumed" / name
             if shared.is_chief:
                 shutil.copytree(folder, copy)
             outcome = cases.train(name, strategy, copy)
-        else:  # 0.1.0 and 1.0.0 cannot read their own bfloat16; a training that has ended must come back as it is
+        # 0.1.0 and 1.0.0 cannot read their own bfloat16; a training that has ended must come back
+        # as it is.
+        else:
             outcome |= {"steps": 0, "logs": {}}
         if shared.is_chief:
             shutil.rmtree(folder / "report", ignore_errors=True)
@@ -104,7 +118,9 @@ def write_models(out):
 def write_in_release(out, checkout, ranks):
     import tfdist
 
-    assert pathlib.Path(tfdist.__file__).is_relative_to(out.parent), f"{tfdist.__file__} is not that of the release"
+    assert pathlib.Path(tfdist.__file__).is_relative_to(out.parent), (
+        f"{tfdist.__file__} is not that of the release"
+    )
     is_chief = write_checkpoints(out, ranks)
     if ranks > 1:
         if tfdist.__version__ != "0.1.0":
@@ -114,11 +130,15 @@ def write_in_release(out, checkout, ranks):
     if KERAS == "3":
         import public_api
 
-        (out / "api.json").write_text(json.dumps(public_api.describe((checkout / "docs" / "api.md").read_text())))
+        (out / "api.json").write_text(
+            json.dumps(public_api.describe((checkout / "docs" / "api.md").read_text()))
+        )
 
 
 def main(checkout):
-    version = re.search(r'__version__ = "(.+)"', (checkout / "tfdist" / "__init__.py").read_text())[1]
+    version = re.search(r'__version__ = "(.+)"', (checkout / "tfdist" / "__init__.py").read_text())[
+        1
+    ]
     with tempfile.TemporaryDirectory() as temporary:
         work = pathlib.Path(temporary)
         shutil.copytree(checkout / "tfdist", work / "tfdist")
@@ -132,8 +152,17 @@ def main(checkout):
         commands = [[*script, "1"], [*mpirun, *script, "2"]]
         if KERAS == "3":
             (work / "sizes.json").write_text("[4096]")
-            plan = ["plan", "sizes.json", "--max-devices", "2", "--save-network", out / "network.json"]
-            commands.append([*mpirun, sys.executable, "-c", "from tfdist.cli import main; main()", *plan])
+            plan = [
+                "plan",
+                "sizes.json",
+                "--max-devices",
+                "2",
+                "--save-network",
+                out / "network.json",
+            ]
+            commands.append(
+                [*mpirun, sys.executable, "-c", "from tfdist.cli import main; main()", *plan]
+            )
         for command in commands:
             subprocess.run(command, cwd=work, env=environ, check=True)
         store(out, version)

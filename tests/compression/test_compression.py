@@ -47,7 +47,9 @@ def test_zeros_nan_and_infinity(name):
     np.testing.assert_array_equal(round_trip(name, SPECIAL)[0], SPECIAL)
 
 
-@given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=16, max_size=16))
+@given(
+    st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=16, max_size=16)
+)
 @settings(max_examples=50, deadline=None)
 def test_int8_takes_any_number(numbers):
     row = np.array([numbers], np.float32)

@@ -18,9 +18,13 @@ def test_every_sample_has_one_replica_and_shards_differ_by_one(size, num_replica
 
 @given(st.integers(0, 200), st.integers(1, 64))
 def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
-    """A rank batches its mapped samples by its shard of a full batch: a larger shard would be cut in two."""
+    """A rank batches its mapped samples by its shard of a full batch: a larger shard would be cut
+    in two.
+    """
     for replica in range(num_replicas):
-        (start, end), (first, last) = (shard_bounds(each, replica, num_replicas) for each in (size, size + 1))
+        (start, end), (first, last) = (
+            shard_bounds(each, replica, num_replicas) for each in (size, size + 1)
+        )
         assert end - start <= last - first
 
 

@@ -1,4 +1,6 @@
-"""A script and the pipelines that are rebuilt from its datasets read what they would in one process, in any sequence of passes."""
+"""A script and the pipelines that are rebuilt from its datasets read what they would in one
+process, in any sequence of passes.
+"""
 
 import os
 import random
@@ -34,18 +36,28 @@ def first_halves(dataset):
 
 
 def sharded(dataset):
-    return [shard.numpy().tolist() for _, shard in GlobalInput(rewrite_for_ranks(dataset, 0), WORLD).dataset]
+    return [
+        shard.numpy().tolist()
+        for _, shard in GlobalInput(rewrite_for_ranks(dataset, 0), WORLD).dataset
+    ]
 
 
 def elastic(dataset):
-    batches = unmapped_batches(GlobalInput(rewrite_for_ranks(dataset, 0), WORLD, is_whole=True).plan)
+    batches = unmapped_batches(
+        GlobalInput(rewrite_for_ranks(dataset, 0), WORLD, is_whole=True).plan
+    )
     replica, count = tf.constant(0, tf.int64), tf.constant(2, tf.int64)
-    shards = batches.dataset.flat_map(no_autograph(lambda batch: batches.shard(batch, [replica], count)))
+    shards = batches.dataset.flat_map(
+        no_autograph(lambda batch: batches.shard(batch, [replica], count))
+    )
     return [shard.numpy().tolist() for (shard,) in shards]
 
 
 def random_datasets(seed, offset):
-    """Two pipelines with a common start. None stops before the end of its input, where prefetching would be a race."""
+    """Two pipelines with a common start.
+
+    None stops before the end of its input, where prefetching would be a race.
+    """
     draw = random.Random(seed)
     transformations = [
         *[lambda data: data.map(lambda x: x + 100)] * 2,
@@ -92,13 +104,23 @@ def with_noise(x, seed):
 
 
 FIXED = {
-    "random map": lambda: Dataset.range(8).map(lambda x: tf.random.uniform([])).map(abs).cache().batch(4),
-    "augment": lambda: Dataset.range(8).apply(tfdist.data.augment(with_noise, seed=1)).batch(4).cache(),
-    "list_files": lambda: Dataset.list_files(files("images/*/*")).map(tf.strings.upper).cache().batch(4),
+    "random map": lambda: (
+        Dataset.range(8).map(lambda x: tf.random.uniform([])).map(abs).cache().batch(4)
+    ),
+    "augment": lambda: (
+        Dataset.range(8).apply(tfdist.data.augment(with_noise, seed=1)).batch(4).cache()
+    ),
+    "list_files": lambda: (
+        Dataset.list_files(files("images/*/*")).map(tf.strings.upper).cache().batch(4)
+    ),
     "image folder": lambda: images().map(lambda x, y: x / 2).cache(),
-    "unseeded, shuffled once": lambda: Dataset.range(20).map(abs).shuffle(20, reshuffle_each_iteration=False).batch(4),
+    "unseeded, shuffled once": lambda: (
+        Dataset.range(20).map(abs).shuffle(20, reshuffle_each_iteration=False).batch(4)
+    ),
     "rampable": lambda: tfdist.data.rampable(Dataset.range(20).shuffle(20).map(abs), 4).cache(),
-    "split_dataset": lambda: keras.utils.split_dataset(np.arange(20)[:, None], 0.5, shuffle=True)[0].map(abs).batch(4),
+    "split_dataset": lambda: (
+        keras.utils.split_dataset(np.arange(20)[:, None], 0.5, shuffle=True)[0].map(abs).batch(4)
+    ),
     "captured dataset": lambda: nested(Dataset.range(20).shuffle(20)).map(abs).batch(4).cache(),
 }
 
@@ -137,7 +159,9 @@ def test_sharding_by_file_leaves_the_cache_to_the_script(is_filled):
     dataset = tf.data.TextLineDataset(names).cache().shuffle(30).batch(4).prefetch(1)
     if is_filled:
         whole(dataset)
-    assert sorted(sum(whole(_shard_files(dataset, WORLD, ())), [])) == list(tf.data.TextLineDataset(names[::2]).as_numpy_iterator())
+    assert sorted(sum(whole(_shard_files(dataset, WORLD, ())), [])) == list(
+        tf.data.TextLineDataset(names[::2]).as_numpy_iterator()
+    )
     assert sum(map(len, dataset)) == 24
 
 
@@ -146,7 +170,13 @@ def test_predictions_match_the_labels_of_a_cached_shuffle():
     rank = tfdist.distribute().rank
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, kernel_initializer="ones")])
     values = np.arange(15, dtype="float32")[:, None]
-    cases = [("", False, True), ("", True, True), ("", True, False), ("cache", False, True), (f"filled{rank}", True, True)]
+    cases = [
+        ("", False, True),
+        ("", True, True),
+        ("", True, False),
+        ("cache", False, True),
+        (f"filled{rank}", True, True),
+    ]
     for file, is_filled, deterministic in cases:
         samples = Dataset.from_tensor_slices((values, values / 2)).shuffle(15)
         data = samples.map(lambda x, y: (x / 2, y), 4, deterministic).batch(4).cache(file)
@@ -157,7 +187,9 @@ def test_predictions_match_the_labels_of_a_cached_shuffle():
             np.testing.assert_array_equal(predicted, np.concatenate([y for _, y in part]))
 
 
-def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(tmp_path, monkeypatch, caplog):
+def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
+    tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr("tfdist.data.datasets.rebuild.resource_of", lambda dataset: None)
     redirect_cached_reads()
     dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)

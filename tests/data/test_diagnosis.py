@@ -5,14 +5,24 @@ import pytest
 
 from tfdist.data.diagnosis import explain_difference, likely_cause, reads_data, reason_of
 
-FACTS = {"elements": 4, "shuffle seeds": [[1, 2]], "not in order": False, "Python": False, "files": 5, "files, sorted": 6}
+FACTS = {
+    "elements": 4,
+    "shuffle seeds": [[1, 2]],
+    "not in order": False,
+    "Python": False,
+    "files": 5,
+    "files, sorted": 6,
+}
 
 
 @pytest.mark.parametrize(
     ("on_rank_1", "pattern"),
     [
         ({"shard": [[2, 1]]}, "split by `.shard`"),
-        ({"shuffle seeds": [[1, 3]]}, r"pass a seed.*shuffle seeds\[0\]\[1\]: 2 on rank 0, 3 on rank 1"),
+        (
+            {"shuffle seeds": [[1, 3]]},
+            r"pass a seed.*shuffle seeds\[0\]\[1\]: 2 on rank 0, 3 on rank 1",
+        ),
         ({"files": 7}, "Sort the list"),
         ({"files": 7, "files, sorted": 8}, "copied to every host"),
         ({"elements": 5}, "elements: 4 on rank 0, 5 on rank 1"),
@@ -32,7 +42,13 @@ def test_the_differing_ranks_are_named():
 
 
 def test_errors_of_an_iterator():
-    message = "Graph execution error:\n\nDetected at node x\n{{node x}} broken\n\t [[{{node IteratorGetNext}}]]"
+    message = (
+        "Graph execution error:\n"
+        "\n"
+        "Detected at node x\n"
+        "{{node x}} broken\n"
+        "\t [[{{node IteratorGetNext}}]]"
+    )
     assert reads_data(message)
     assert not reads_data("RankMismatchError of [[IteratorGetNext]]")
     assert reason_of(message) == "broken"

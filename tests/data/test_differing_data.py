@@ -1,4 +1,6 @@
-"""Ranks that read different data fail in the first step with advice, unless the pipeline can be rewritten."""
+"""Ranks that read different data fail in the first step with advice, unless the pipeline can be
+rewritten.
+"""
 
 import os
 import pathlib
@@ -31,7 +33,12 @@ def samples(order=slice(None)):
 def counting_model(strategy):
     """After `fit`, `times_seen` says how often each sample was trained on."""
     with strategy.scope():
-        model = keras.Sequential([keras.Input((SAMPLES,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential(
+            [
+                keras.Input((SAMPLES,)),
+                keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros"),
+            ]
+        )
         model.compile(keras.optimizers.SGD(float(BATCH)), lambda y, p: p[:, 0])
     return model
 
@@ -91,10 +98,22 @@ def of_class(name):
 
 # What differs, and a pattern that the advice must match.
 WAYS = {
-    "a seed of each rank's own": (lambda: samples().shuffle(SAMPLES, seed=this_rank()).batch(BATCH), "pass a seed: shuffle"),
-    "batches shuffled by such a seed": (lambda: samples().batch(2).shuffle(8, seed=this_rank()), "pass a seed: shuffle"),
-    "cut by hand": (lambda: samples().shard(2, this_rank()).batch(BATCH), r"\.shard.*AutoShardPolicy.OFF"),
-    "arrays shuffled by each rank": (lambda: samples(seeded_by_rank()).batch(BATCH), "Create the strategy before them"),
+    "a seed of each rank's own": (
+        lambda: samples().shuffle(SAMPLES, seed=this_rank()).batch(BATCH),
+        "pass a seed: shuffle",
+    ),
+    "batches shuffled by such a seed": (
+        lambda: samples().batch(2).shuffle(8, seed=this_rank()),
+        "pass a seed: shuffle",
+    ),
+    "cut by hand": (
+        lambda: samples().shard(2, this_rank()).batch(BATCH),
+        r"\.shard.*AutoShardPolicy.OFF",
+    ),
+    "arrays shuffled by each rank": (
+        lambda: samples(seeded_by_rank()).batch(BATCH),
+        "Create the strategy before them",
+    ),
     "files in another order": (
         lambda: tf.data.TFRecordDataset(random_names(files())).map(decode).batch(BATCH),
         "Sort the list",
@@ -103,11 +122,20 @@ WAYS = {
         lambda: tf.data.TFRecordDataset(files()[this_rank() :]).map(decode).batch(BATCH),
         "copied to every host",
     ),
-    "a generator": (lambda: Dataset.from_generator(generator, output_signature=LIKE_BATCHES).take(2), "Python code"),
+    "a generator": (
+        lambda: Dataset.from_generator(generator, output_signature=LIKE_BATCHES).take(2),
+        "Python code",
+    ),
     "a Python generator": (generator, "Python code"),
     "a PyDataset": (ShufflesItself, "Python code"),
-    "classes in another order": (lambda: Dataset.from_tensor_slices(classes()).map(of_class).batch(BATCH), "Sort the list"),
-    "more samples on one rank": (lambda: samples().repeat(1 + this_rank()).skip(4 * this_rank()).batch(BATCH), "length"),
+    "classes in another order": (
+        lambda: Dataset.from_tensor_slices(classes()).map(of_class).batch(BATCH),
+        "Sort the list",
+    ),
+    "more samples on one rank": (
+        lambda: samples().repeat(1 + this_rank()).skip(4 * this_rank()).batch(BATCH),
+        "length",
+    ),
 }
 
 
@@ -115,7 +143,9 @@ WAYS = {
 def test_differing_data_is_found_in_the_first_step():
     for way, (make, remedy) in WAYS.items():
         model = counting_model(tfdist.HierarchicalStrategy())
-        with pytest.raises(RankMismatchError, match=f"(?s)different samples on rank 0 and rank 1.*{remedy}"):
+        with pytest.raises(
+            RankMismatchError, match=f"(?s)different samples on rank 0 and rank 1.*{remedy}"
+        ):
             model.fit(make(), steps_per_epoch=2, shuffle=False, verbose=0)
         assert times_seen(model) == [0] * SAMPLES, way
     check_other_methods_compare_too()
@@ -127,7 +157,9 @@ def check_other_methods_compare_too():
         model = counting_model(tfdist.HierarchicalStrategy())
         arguments = {"x": EYE[order]} if method == "predict" else {"x": EYE[order], "y": ZEROS}
         with pytest.raises(RankMismatchError, match="different samples on rank 0 and rank 1"):
-            getattr(model, method)(**arguments, **({} if "batch" in method else {"batch_size": BATCH, "verbose": 0}))
+            getattr(model, method)(
+                **arguments, **({} if "batch" in method else {"batch_size": BATCH, "verbose": 0})
+            )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -164,7 +196,8 @@ def test_random_changes_may_differ():
         model.fit(noisy, epochs=2, shuffle=False, verbose=0)
         assert int(model.optimizer.iterations.numpy()) == 2 * SAMPLES // BATCH
         assert_equal_on_all_ranks(strategy, model.get_weights())
-        # Each weight has lost 1 an epoch for its own sample, and a draw from [0, 1) for every sample: mean 0.5, variance 1/12.
+        # Each weight has lost 1 an epoch for its own sample, and a draw from [0, 1) for every
+        # sample: mean 0.5, variance 1/12.
         draws = 2 * SAMPLES
         mean_draw = (-model.get_weights()[0].mean() - 2) / draws
         assert abs(mean_draw - 0.5) < 6 * np.sqrt(1 / 12 / (draws * SAMPLES))
@@ -182,21 +215,33 @@ def images():
     folder = pathlib.Path(tempfile.mkdtemp(dir=os.environ["TMPDIR"]), "a")
     folder.mkdir()
     for number in range(SAMPLES):
-        keras.utils.save_img(str(folder / f"{number:02}.png"), np.full((4, 4, 1), number + 1.0), scale=False)
+        keras.utils.save_img(
+            str(folder / f"{number:02}.png"), np.full((4, 4, 1), number + 1.0), scale=False
+        )
     batches = keras.utils.image_dataset_from_directory(
         str(folder.parent), labels=None, color_mode="grayscale", image_size=(4, 4), batch_size=BATCH
     )
-    return batches.map(lambda x: (tf.one_hot(tf.cast(x[:, 0, 0, 0], tf.int32) - 1, SAMPLES), tf.zeros((tf.shape(x)[0], 1))))
+    return batches.map(
+        lambda x: (
+            tf.one_hot(tf.cast(x[:, 0, 0, 0], tf.int32) - 1, SAMPLES),
+            tf.zeros((tf.shape(x)[0], 1)),
+        )
+    )
 
 
 def windows():
-    data = keras.utils.timeseries_dataset_from_array(EYE, ZEROS, sequence_length=1, batch_size=BATCH, shuffle=True)
+    data = keras.utils.timeseries_dataset_from_array(
+        EYE, ZEROS, sequence_length=1, batch_size=BATCH, shuffle=True
+    )
     return data.map(lambda x, y: (x[:, 0], y))
 
 
 def unordered():
     records = Dataset.from_tensor_slices(files()).interleave(
-        lambda name: tf.data.TFRecordDataset(name).map(slowly), cycle_length=4, num_parallel_calls=4, deterministic=False
+        lambda name: tf.data.TFRecordDataset(name).map(slowly),
+        cycle_length=4,
+        num_parallel_calls=4,
+        deterministic=False,
     )
     return records.batch(BATCH)
 
@@ -205,7 +250,12 @@ def unordered():
 def test_unseeded_unordered_and_cached_data_is_equal_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()
     model = counting_model(strategy)
-    for make in (images, windows, unordered, lambda: samples(np.random.permutation(SAMPLES)).batch(BATCH)):
+    for make in (
+        images,
+        windows,
+        unordered,
+        lambda: samples(np.random.permutation(SAMPLES)).batch(BATCH),
+    ):
         model.set_weights([ZEROS])
         model.fit(make(), epochs=4, shuffle=False, verbose=0)
         assert times_seen(model) == [4] * SAMPLES

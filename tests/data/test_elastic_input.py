@@ -1,4 +1,7 @@
-"""A batch of an elastic job gives the right shards for any ranks. `TFDIST_ALL_LAYOUTS=1` reads all datasets, not just a few."""
+"""A batch of an elastic job gives the right shards for any ranks.
+
+`TFDIST_ALL_LAYOUTS=1` reads all datasets, not just a few.
+"""
 
 import os
 import types
@@ -25,7 +28,9 @@ def world(rank, size):
 
 
 def create_group():
-    return types.SimpleNamespace(global_world=world(0, 2), record_fingerprint=lambda fingerprint: None)
+    return types.SimpleNamespace(
+        global_world=world(0, 2), record_fingerprint=lambda fingerprint: None
+    )
 
 
 def check_shards(source, group, expected):
@@ -35,10 +40,15 @@ def check_shards(source, group, expected):
         for rank in range(size):
             group.global_world = world(rank, size)
             shards += source.shards(element)
-        tf.nest.map_structure(np.testing.assert_array_equal, tf.nest.map_structure(_join, *shards), whole)
+        tf.nest.map_structure(
+            np.testing.assert_array_equal, tf.nest.map_structure(_join, *shards), whole
+        )
 
 
-@pytest.mark.parametrize("chain", SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}))
+@pytest.mark.parametrize(
+    "chain",
+    SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}),
+)
 def test_datasets(chain):
     make, group = CHAINS[chain][0], create_group()
     expected = batches_of(make)
@@ -50,29 +60,45 @@ def test_datasets(chain):
 
 def test_grain():
     grain, group = pytest.importorskip("grain"), create_group()
-    batches = grain.MapDataset.range(50).shuffle(seed=1).map(lambda number: (number, -number)).batch(7)
+    batches = (
+        grain.MapDataset.range(50).shuffle(seed=1).map(lambda number: (number, -number)).batch(7)
+    )
     dataset = _dataset(read_grain(batches), group.global_world)
-    check_shards(_PartialReads(PreshardedInput(dataset, "auto"), group, dataset.tfdist_reread, checks=True), group, list(batches))
+    check_shards(
+        _PartialReads(PreshardedInput(dataset, "auto"), group, dataset.tfdist_reread, checks=True),
+        group,
+        list(batches),
+    )
 
 
 def test_only_prefetched_batches_are_decoded_twice():
     decoded, group = [], create_group()
 
     def decode(number):
-        return tf.ensure_shape(tf.numpy_function(lambda x: decoded.append(x) or x, [number], tf.int64, stateful=False), [])
+        return tf.ensure_shape(
+            tf.numpy_function(lambda x: decoded.append(x) or x, [number], tf.int64, stateful=False),
+            [],
+        )
 
-    source = _MappedInput(GlobalInput(tf.data.Dataset.range(480).map(decode).batch(12), world(0, 2), is_whole=True), group)
+    source = _MappedInput(
+        GlobalInput(tf.data.Dataset.range(480).map(decode).batch(12), world(0, 2), is_whole=True),
+        group,
+    )
     for element in source.dataset:
         group.global_world = world(2, 3)
         source.shards(element)
-    assert sorted(each for each in decoded if each % 12 >= 8) == [each for each in range(480) if each % 12 >= 8]
+    assert sorted(each for each in decoded if each % 12 >= 8) == [
+        each for each in range(480) if each % 12 >= 8
+    ]
     assert len(decoded) <= 160 + 5 * 6
 
 
 def test_local_steps_pad_without_a_collective():
     group = create_group()
     dataset = tf.data.Dataset.range(1, 5).map(lambda length: tf.ones([length])).padded_batch(4)
-    source = _MappedInput(GlobalInput(dataset, group.global_world, is_whole=True), group, maps_all=True)
+    source = _MappedInput(
+        GlobalInput(dataset, group.global_world, is_whole=True), group, maps_all=True
+    )
     (element,) = source.dataset
     for shards in (source.shards(element), source.first_shards()):
         assert [shard.numpy().tolist() for shard in shards] == [[[1, 0, 0, 0]], [[1, 1, 0, 0]]]

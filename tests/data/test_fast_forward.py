@@ -22,7 +22,11 @@ from tfdist.data.datasets.iteration_count import first_unshuffled
 
 def shuffled(seed=1, count=12):
     values = tf.range(float(count))[:, None] / count
-    return tf.data.Dataset.from_tensor_slices((values, values**2)).shuffle(12, seed=seed).map(lambda x, y: (2 * x, y))
+    return (
+        tf.data.Dataset.from_tensor_slices((values, values**2))
+        .shuffle(12, seed=seed)
+        .map(lambda x, y: (2 * x, y))
+    )
 
 
 def add_noise(x, y, seed):
@@ -36,29 +40,47 @@ def split(samples):
 DATA = {
     "validation shuffled twice": lambda: (shuffled(), shuffled(2).shuffle(12, seed=3).take(4)),
     "cached": lambda: (shuffled().cache(), shuffled(2).take(4).cache()),
-    "cached, augmented": lambda: (shuffled().cache().apply(tfdist.data.augment(add_noise, seed=3)), shuffled(2)),
+    "cached, augmented": lambda: (
+        shuffled().cache().apply(tfdist.data.augment(add_noise, seed=3)),
+        shuffled(2),
+    ),
     "endless, taken": lambda: (shuffled().repeat().take(30).map(lambda x, y: (x, -y)), shuffled(2)),
     "concatenated": lambda: (
         shuffled().concatenate(shuffled(2)),
         shuffled(3).concatenate(tf.data.Dataset.from_tensors(([1.0], [1.0]))).take(4),
     ),
     "one shuffle for both": lambda: split(shuffled()),
-    "repeated, unknown length": lambda: (shuffled().repeat(2), shuffled(2).filter(lambda x, y: x[0] > 0).take(4)),
+    "repeated, unknown length": lambda: (
+        shuffled().repeat(2),
+        shuffled(2).filter(lambda x, y: x[0] > 0).take(4),
+    ),
 }
 
 
 def train(name, *callbacks):
     """The last validation loss and the weight, which depend on the order."""
-    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+    model = keras.Sequential(
+        [keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+    )
     model.compile(keras.optimizers.SGD(0.2), "mse")
     data, validation = (each.batch(2) for each in DATA[name]())
-    history = model.fit(data, validation_data=validation, epochs=4, shuffle=False, verbose=0, callbacks=list(callbacks))
+    history = model.fit(
+        data,
+        validation_data=validation,
+        epochs=4,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
+    )
     return history.history["val_loss"][-1], model.get_weights()[0].item()
 
 
 @pytest.mark.parametrize("name", DATA)
 def test_resuming_within_an_epoch(name, tmp_path):
-    with tfdist.HierarchicalStrategy().scope(), mock.patch.object(ShuffleState, "_warn", side_effect=AssertionError):
+    with (
+        tfdist.HierarchicalStrategy().scope(),
+        mock.patch.object(ShuffleState, "_warn", side_effect=AssertionError),
+    ):
         with pytest.raises(InterruptedError):
             train(name, CheckpointAndResume(tmp_path, every_steps=2), Stop(2, 3))
         assert train(name, CheckpointAndResume(tmp_path)) == train(name)
@@ -66,17 +88,25 @@ def test_resuming_within_an_epoch(name, tmp_path):
 
 def train_sharing(case, *callbacks, transform=lambda samples: samples):
     """A callback or validation reshuffles the training data."""
-    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+    model = keras.Sequential(
+        [keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+    )
     model.compile(keras.optimizers.SGD(0.2), "mse")
-    samples, given, hooks = shuffled(count=12 if keras.__version__ >= "3" else 24), {}, {}  # Keras 2 makes only one pass
+    # Keras 2 makes only one pass.
+    samples, given, hooks = shuffled(count=12 if keras.__version__ >= "3" else 24), {}, {}
     data = transform(samples).batch(2)
     if "callback" in case:
-        hooks = dict.fromkeys(("on_train_begin", "on_epoch_begin", "on_train_batch_end"), lambda *_, **__: next(iter(data)))
+        hooks = dict.fromkeys(
+            ("on_train_begin", "on_epoch_begin", "on_train_batch_end"),
+            lambda *_, **__: next(iter(data)),
+        )
         hooks["on_epoch_end"] = lambda *_: model.evaluate(data, verbose=0)
     if "steps" in case:
         given = {"steps_per_epoch": 2, "validation_data": samples.take(4).batch(2)}
     callbacks = [*callbacks, keras.callbacks.LambdaCallback(**hooks)]
-    history = model.fit(data, epochs=6, shuffle=False, verbose=0, callbacks=callbacks, **given).history
+    history = model.fit(
+        data, epochs=6, shuffle=False, verbose=0, callbacks=callbacks, **given
+    ).history
     return history.get("val_loss", [0])[-1], model.get_weights()[0].item()
 
 
@@ -95,9 +125,15 @@ def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
-    ("case", "transform"), [("callback", lambda data: data.shuffle(4, seed=2)), ("steps_per_epoch", lambda data: data.repeat())]
+    ("case", "transform"),
+    [
+        ("callback", lambda data: data.shuffle(4, seed=2)),
+        ("steps_per_epoch", lambda data: data.repeat()),
+    ],
 )
-def test_an_order_that_depends_on_how_far_others_read_is_reported(case, transform, tmp_path, caplog):
+def test_an_order_that_depends_on_how_far_others_read_is_reported(
+    case, transform, tmp_path, caplog
+):
     with tfdist.HierarchicalStrategy().scope():
         for stop in (Stop(1, 0), Stop(1, 0)):
             with pytest.raises(InterruptedError):
@@ -113,7 +149,14 @@ def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):
             model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
             model.compile(keras.optimizers.SGD(0.0), "mse")
         callbacks = [keras.callbacks.EarlyStopping(min_delta=1.0), CheckpointAndResume(tmp_path)]
-        model.fit(shuffled().batch(12), validation_data=data, epochs=50, shuffle=False, verbose=0, callbacks=callbacks)
+        model.fit(
+            shuffled().batch(12),
+            validation_data=data,
+            epochs=50,
+            shuffle=False,
+            verbose=0,
+            callbacks=callbacks,
+        )
         return next(iter(data))[0].numpy().tolist()
 
     assert next_order() == next_order()
@@ -144,7 +187,9 @@ def check_join(name):
             time.sleep(0.05)
             strategy._coordinator.barrier("wait for a worker")
 
-    assert train(name, keras.callbacks.LambdaCallback(on_epoch_begin=wait)) == pytest.approx(expected, abs=1e-6)
+    assert train(name, keras.callbacks.LambdaCallback(on_epoch_begin=wait)) == pytest.approx(
+        expected, abs=1e-6
+    )
     assert strategy.size == 2
 
 

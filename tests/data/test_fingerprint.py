@@ -27,11 +27,16 @@ def test_a_fingerprint_depends_on_the_samples_and_their_order(batch):
     batch = (
         batch
         if is_composite
-        else tf.nest.map_structure(tf.constant, batch if isinstance(batch, dict) or tf.is_tensor(batch) else np.array(batch))
+        else tf.nest.map_structure(
+            tf.constant,
+            batch if isinstance(batch, dict) or tf.is_tensor(batch) else np.array(batch),
+        )
     )
     assert int(fingerprint_of(batch)) == int(fingerprint_of(batch))
     if not is_composite and all(part.shape.rank for part in tf.nest.flatten(batch)):
-        assert int(fingerprint_of(tf.nest.map_structure(lambda part: part[::-1], batch))) != int(fingerprint_of(batch))
+        assert int(fingerprint_of(tf.nest.map_structure(lambda part: part[::-1], batch))) != int(
+            fingerprint_of(batch)
+        )
 
 
 def test_floats_count_only_where_there_is_nothing_else():
@@ -45,35 +50,61 @@ def test_the_start_of_long_samples():
     other = LONG.copy()
     other[:, -1] = 1
     assert int(fingerprint_of(tf.constant(LONG))) == int(fingerprint_of(tf.constant(other)))
-    assert int(fingerprint_of(tf.constant(LONG), covers="all")) != int(fingerprint_of(tf.constant(other), covers="all"))
-    assert int(fingerprint_of_sample(tf.constant(LONG[0]))) != int(fingerprint_of_sample(tf.constant(other[0])))
+    assert int(fingerprint_of(tf.constant(LONG), covers="all")) != int(
+        fingerprint_of(tf.constant(other), covers="all")
+    )
+    assert int(fingerprint_of_sample(tf.constant(LONG[0]))) != int(
+        fingerprint_of_sample(tf.constant(other[0]))
+    )
 
 
 def test_only_the_name_of_a_path_counts():
-    assert int(fingerprint_of(tf.constant(["/a/b/1.png"]))) == int(fingerprint_of(tf.constant(["/other/1.png"])))
-    assert int(fingerprint_of(tf.constant(["/a/1.png"]))) != int(fingerprint_of(tf.constant(["/a/2.png"])))
+    assert int(fingerprint_of(tf.constant(["/a/b/1.png"]))) == int(
+        fingerprint_of(tf.constant(["/other/1.png"]))
+    )
+    assert int(fingerprint_of(tf.constant(["/a/1.png"]))) != int(
+        fingerprint_of(tf.constant(["/a/2.png"]))
+    )
 
 
 def test_classes_count_wherever_they_are():
-    cats, dogs = [f"/a/cats/{number}.png" for number in range(2)], [f"/a/dogs/{number}.png" for number in range(2)]
+    cats, dogs = (
+        [f"/a/cats/{number}.png" for number in range(2)],
+        [f"/a/dogs/{number}.png" for number in range(2)],
+    )
     elsewhere = [name.replace("/a/", "/scratch/rank1/") for name in cats + dogs]
-    assert int(fingerprint_of(tf.constant(cats + dogs))) == int(fingerprint_of(tf.constant(elsewhere)))
-    assert int(fingerprint_of(tf.constant(cats + dogs))) != int(fingerprint_of(tf.constant(dogs + cats)))
+    assert int(fingerprint_of(tf.constant(cats + dogs))) == int(
+        fingerprint_of(tf.constant(elsewhere))
+    )
+    assert int(fingerprint_of(tf.constant(cats + dogs))) != int(
+        fingerprint_of(tf.constant(dogs + cats))
+    )
 
 
 def test_labels_alone():
     first, second = (tf.zeros([2, 4]), tf.constant([1, 2])), (tf.ones([2, 4]), tf.constant([1, 2]))
     assert int(fingerprint_of(first, "labels")) == int(fingerprint_of(second, "labels"))
-    assert int(fingerprint_of(first, "labels")) != int(fingerprint_of((first[0], tf.constant([2, 1])), "labels"))
+    assert int(fingerprint_of(first, "labels")) != int(
+        fingerprint_of((first[0], tf.constant([2, 1])), "labels")
+    )
     assert int(fingerprint_of(first[0], "labels")) == 0
     of_any_shape = tf.function(
-        lambda *batch: fingerprint_of(batch, "labels"), [tf.TensorSpec([None, None]), tf.TensorSpec([None, None], tf.int32)]
+        lambda *batch: fingerprint_of(batch, "labels"),
+        [tf.TensorSpec([None, None]), tf.TensorSpec([None, None], tf.int32)],
     )
     first, second = ((x, y[:, None]) for x, y in (first, second))
-    assert int(of_any_shape(*first)) == int(of_any_shape(*second)) != int(of_any_shape(first[0], first[1][::-1]))
+    assert (
+        int(of_any_shape(*first))
+        == int(of_any_shape(*second))
+        != int(of_any_shape(first[0], first[1][::-1]))
+    )
     prices = (first[0], tf.constant([[0.1], [0.2]]))
-    assert int(fingerprint_of(prices, "labels")) == int(fingerprint_of((second[0], prices[1]), "labels"))
-    assert int(fingerprint_of(prices, "labels")) != int(fingerprint_of((first[0], prices[1][::-1]), "labels"))
+    assert int(fingerprint_of(prices, "labels")) == int(
+        fingerprint_of((second[0], prices[1]), "labels")
+    )
+    assert int(fingerprint_of(prices, "labels")) != int(
+        fingerprint_of((first[0], prices[1][::-1]), "labels")
+    )
 
 
 @pytest.mark.parametrize(

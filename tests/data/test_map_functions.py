@@ -22,7 +22,12 @@ def counted(x):
 
 
 def from_files(x):
-    return tf.data.TFRecordDataset(tf.strings.as_string(x)).map(lambda r: tf.strings.length(r)).batch(4).get_single_element()
+    return (
+        tf.data.TFRecordDataset(tf.strings.as_string(x))
+        .map(lambda r: tf.strings.length(r))
+        .batch(4)
+        .get_single_element()
+    )
 
 
 def loop(x):
@@ -36,7 +41,9 @@ PURE = {
     "file": lambda x: tf.io.decode_raw(tf.io.read_file(tf.strings.as_string(x[0])), tf.uint8),
     "files": from_files,
     "table": lambda x: TABLE.lookup(tf.strings.as_string(x)),
-    "checks": lambda x: (tf.debugging.assert_non_negative(x), tf.debugging.check_numerics(x, "x"))[1],
+    "checks": lambda x: (tf.debugging.assert_non_negative(x), tf.debugging.check_numerics(x, "x"))[
+        1
+    ],
     "stateless": lambda x: x + tf.random.stateless_uniform([3], seed=[1, 2]),
     "loop": loop,
     "map_fn": lambda x: tf.map_fn(lambda row: row * 2, x),
@@ -59,18 +66,29 @@ NOT_PURE = {
 
 @pytest.mark.parametrize("name", PURE)
 def test_pure(name):
-    assert why_not_pure(tf.data.Dataset.from_tensors(x).map(PURE[name])._map_func.function.graph) == ""
+    assert (
+        why_not_pure(tf.data.Dataset.from_tensors(x).map(PURE[name])._map_func.function.graph) == ""
+    )
 
 
 @pytest.mark.parametrize("reason", NOT_PURE)
 def test_not_pure(reason):
-    assert why_not_pure(tf.data.Dataset.from_tensors(x).map(NOT_PURE[reason])._map_func.function.graph) == reason
+    assert (
+        why_not_pure(tf.data.Dataset.from_tensors(x).map(NOT_PURE[reason])._map_func.function.graph)
+        == reason
+    )
 
 
 def test_called_functions_are_analyzed():
     twice = tf.function(lambda x: random_inside(x) * 2)
-    for function in (random_inside, twice, lambda x: tf.map_fn(lambda row: row + tf.random.normal([]), x)):
-        assert why_not_pure(trace(function, tf.TensorSpec([3])).graph).startswith("draws random numbers (Random")
+    for function in (
+        random_inside,
+        twice,
+        lambda x: tf.map_fn(lambda row: row + tf.random.normal([]), x),
+    ):
+        assert why_not_pure(trace(function, tf.TensorSpec([3])).graph).startswith(
+            "draws random numbers (Random"
+        )
 
 
 @pytest.mark.parametrize("function", [tf.py_function, tf.numpy_function])
@@ -87,14 +105,25 @@ def test_layers_that_augment():
 def test_trace_calls_as_map_does():
     spec = ({"a": tf.TensorSpec([8, 3]), "b": tf.TensorSpec([])}, tf.TensorSpec([8], tf.int32))
     seen = []
-    traced = trace(lambda features, label: seen.append((features["a"].shape[0], label.shape[0])) or [features["a"], label], spec)
+    traced = trace(
+        lambda features, label: (
+            seen.append((features["a"].shape[0], label.shape[0])) or [features["a"], label]
+        ),
+        spec,
+    )
     assert seen == [(None, None)]
     assert [tensor.shape.rank for tensor in traced.graph.outputs] == [2, 1]
-    assert trace(lambda features: features["a"], spec[0]).graph.outputs[0].shape.as_list() == [None, 3]
+    assert trace(lambda features: features["a"], spec[0]).graph.outputs[0].shape.as_list() == [
+        None,
+        3,
+    ]
     with pytest.raises(ValueError, match="axis"):
         trace(lambda x: tf.concat([x, x], axis=2), tf.TensorSpec([8]))
 
 
 def test_stateless_ops_that_draw_a_seed():
     pooled = lambda x: tf.nn.fractional_max_pool(x, [1, 1.5, 1.5, 1])[0]  # noqa: E731
-    assert why_not_pure(trace(pooled, tf.TensorSpec([8, 9, 9, 1])).graph) == "draws random numbers (FractionalMaxPool)"
+    assert (
+        why_not_pure(trace(pooled, tf.TensorSpec([8, 9, 9, 1])).graph)
+        == "draws random numbers (FractionalMaxPool)"
+    )

@@ -1,4 +1,6 @@
-"""A function judged to be per-sample gives the same results on a shard; no other is ever judged so."""
+"""A function judged to be per-sample gives the same results on a shard; no other is ever judged
+so.
+"""
 
 import keras
 import numpy as np
@@ -20,7 +22,9 @@ LOOK_UP = tf.lookup.StaticHashTable(tf.lookup.KeyValueTensorInitializer(["1", "2
 EXAMPLES = tf.constant(
     [
         tf.train.Example(
-            features=tf.train.Features(feature={"a": tf.train.Feature(float_list=tf.train.FloatList(value=[row, 1.0]))})
+            features=tf.train.Features(
+                feature={"a": tf.train.Feature(float_list=tf.train.FloatList(value=[row, 1.0]))}
+            )
         ).SerializeToString()
         for row in range(SAMPLES)
     ]
@@ -46,58 +50,158 @@ def chosen(x):
 
 
 def features(batch, label):
-    return {"sum": batch["a"] + batch["b"][:, tf.newaxis], "b": tf.sqrt(tf.abs(batch["b"]))}, tf.one_hot(label, 4)
+    return {
+        "sum": batch["a"] + batch["b"][:, tf.newaxis],
+        "b": tf.sqrt(tf.abs(batch["b"])),
+    }, tf.one_hot(label, 4)
 
 
 FINE = {
     "images": (lambda x, y: (tf.cast(x, tf.float32) / 255.0, y), IMAGES, LABELS),
-    "standardised": (lambda x: (tf.cast(x, tf.float32) - [1.0, 2.0, 3.0]) / tf.constant([[[[4.0, 5.0, 6.0]]]]), IMAGES),
+    "standardised": (
+        lambda x: (tf.cast(x, tf.float32) - [1.0, 2.0, 3.0]) / tf.constant([[[[4.0, 5.0, 6.0]]]]),
+        IMAGES,
+    ),
     "one hot": (lambda x, y: (x, tf.one_hot(y, 10)), IMAGES, LABELS),
     "dictionary": (features, {"a": TABLE, "b": TABLE[:, 0]}, LABELS),
     "zeros": (
-        lambda x: (x, tf.zeros((tf.shape(x)[0], 1)), tf.fill([batch_size(x)], 3), tf.ones_like(x), tf.ones(batch_size(x))),
+        lambda x: (
+            x,
+            tf.zeros((tf.shape(x)[0], 1)),
+            tf.fill([batch_size(x)], 3),
+            tf.ones_like(x),
+            tf.ones(batch_size(x)),
+        ),
         TABLE,
     ),
-    "tiled": (lambda x: tf.tile([[1.0, 2.0]], [batch_size(x), 1]) + tf.broadcast_to([1.0, 2.0], [batch_size(x), 2]), TABLE),
+    "tiled": (
+        lambda x: (
+            tf.tile([[1.0, 2.0]], [batch_size(x), 1])
+            + tf.broadcast_to([1.0, 2.0], [batch_size(x), 2])
+        ),
+        TABLE,
+    ),
     "flat": (lambda x: tf.reshape(x, (tf.shape(x)[0], -1)), IMAGES),
     "flat, -1": (lambda x: tf.reshape(x, (-1, 8 * 8 * 3)), IMAGES),
     "flat, shape": (lambda x: tf.reshape(x, tf.concat([tf.shape(x)[:1], [-1]], 0)), IMAGES),
-    "flat, dynamic": (lambda x: tf.reshape(x, (batch_size(x), tf.shape(x)[1] * tf.shape(x)[2], 3)), IMAGES),
+    "flat, dynamic": (
+        lambda x: tf.reshape(x, (batch_size(x), tf.shape(x)[1] * tf.shape(x)[2], 3)),
+        IMAGES,
+    ),
     "channel": (lambda x: tf.expand_dims(x[..., 0], -1), IMAGES),
-    "new axes": (lambda x: (x[..., tf.newaxis], x[:, tf.newaxis], tf.squeeze(tf.expand_dims(x, 1), [1])), TABLE),
-    "slices": (lambda x: (x[:, 0], x[..., :3], x[:, ::-1], x[:, 1:-1], tf.slice(x, [0, 1], [-1, 2])), TABLE),
+    "new axes": (
+        lambda x: (x[..., tf.newaxis], x[:, tf.newaxis], tf.squeeze(tf.expand_dims(x, 1), [1])),
+        TABLE,
+    ),
+    "slices": (
+        lambda x: (x[:, 0], x[..., :3], x[:, ::-1], x[:, 1:-1], tf.slice(x, [0, 1], [-1, 2])),
+        TABLE,
+    ),
     "crop": (lambda x: tf.image.flip_left_right(tf.image.central_crop(x, 0.5)), IMAGES),
     "padded": (lambda x: tf.pad(x, [[0, 0], [2, 2], [2, 2], [0, 0]]), IMAGES),
-    "resized": (lambda x: (tf.image.resize(x, [4, 6]), tf.image.resize(x, [16, 16], "nearest")), IMAGES),
-    "colours": (lambda x: tf.image.adjust_saturation(tf.image.adjust_contrast(tf.cast(x, tf.float32) / 255, 1.5), 0.7), IMAGES),
+    "resized": (
+        lambda x: (tf.image.resize(x, [4, 6]), tf.image.resize(x, [16, 16], "nearest")),
+        IMAGES,
+    ),
+    "colours": (
+        lambda x: tf.image.adjust_saturation(
+            tf.image.adjust_contrast(tf.cast(x, tf.float32) / 255, 1.5), 0.7
+        ),
+        IMAGES,
+    ),
     "hue": (lambda x: tf.image.rgb_to_hsv(tf.cast(x, tf.float32) / 255), IMAGES),
     "converted": (lambda x: tf.image.convert_image_dtype(x, tf.float32), IMAGES),
     "each image": (lambda x: tf.image.per_image_standardization(x), IMAGES),
     "transposed": (lambda x: tf.transpose(x, [0, 3, 1, 2]), IMAGES),
-    "reductions": (lambda x: (tf.reduce_sum(x, 1), tf.reduce_max(x, -1), x - tf.reduce_mean(x, 1, keepdims=True)), TABLE),
-    "along rows": (lambda x: (tf.cumsum(x, 1), tf.argmax(x, 1), tf.sort(x), tf.reverse(x, [1])), TABLE),
-    "rounded": (lambda x: (tf.nn.softmax(x), tf.math.log1p(tf.abs(x)), tf.matmul(x, WEIGHTS[:, tf.newaxis])), TABLE),
+    "reductions": (
+        lambda x: (
+            tf.reduce_sum(x, 1),
+            tf.reduce_max(x, -1),
+            x - tf.reduce_mean(x, 1, keepdims=True),
+        ),
+        TABLE,
+    ),
+    "along rows": (
+        lambda x: (tf.cumsum(x, 1), tf.argmax(x, 1), tf.sort(x), tf.reverse(x, [1])),
+        TABLE,
+    ),
+    "rounded": (
+        lambda x: (
+            tf.nn.softmax(x),
+            tf.math.log1p(tf.abs(x)),
+            tf.matmul(x, WEIGHTS[:, tf.newaxis]),
+        ),
+        TABLE,
+    ),
     "joined": (
-        lambda x, y: (tf.concat([x, x * 2], -1), tf.stack([x, x], 1), tf.stack([y, y], -1), *tf.unstack(x, axis=1)),
+        lambda x, y: (
+            tf.concat([x, x * 2], -1),
+            tf.stack([x, x], 1),
+            tf.stack([y, y], -1),
+            *tf.unstack(x, axis=1),
+        ),
         TABLE,
         LABELS,
     ),
-    "split": (lambda x: (*tf.split(x, 2, axis=1), *tf.split(x, [1, 3], 1), tf.roll(x, 1, 1)), TABLE),
-    "class weights": (lambda x, y: (x, y, tf.gather(WEIGHTS, tf.argmax(tf.one_hot(y, 4), 1))), TABLE, LABELS),
+    "split": (
+        lambda x: (*tf.split(x, 2, axis=1), *tf.split(x, [1, 3], 1), tf.roll(x, 1, 1)),
+        TABLE,
+    ),
+    "class weights": (
+        lambda x, y: (x, y, tf.gather(WEIGHTS, tf.argmax(tf.one_hot(y, 4), 1))),
+        TABLE,
+        LABELS,
+    ),
     "weights of a variable": (lambda x, y: (x, tf.gather(VARIABLE, y)), TABLE, LABELS),
-    "columns": (lambda x, y: (tf.gather(x, [2, 0], axis=1), tf.gather(x, y, batch_dims=1)), TABLE, LABELS),
-    "choice": (lambda x, y: (tf.where(x > 0, x, 0.0), tf.where(y == 1, 1.0, 0.5), tf.clip_by_value(x, -1, 1)), TABLE, LABELS),
-    "matrix": (lambda x: tf.matmul(x, tf.constant([[1.0], [2.0], [4.0], [8.0]])), tf.round(TABLE * 8)),
+    "columns": (
+        lambda x, y: (tf.gather(x, [2, 0], axis=1), tf.gather(x, y, batch_dims=1)),
+        TABLE,
+        LABELS,
+    ),
+    "choice": (
+        lambda x, y: (
+            tf.where(x > 0, x, 0.0),
+            tf.where(y == 1, 1.0, 0.5),
+            tf.clip_by_value(x, -1, 1),
+        ),
+        TABLE,
+        LABELS,
+    ),
+    "matrix": (
+        lambda x: tf.matmul(x, tf.constant([[1.0], [2.0], [4.0], [8.0]])),
+        tf.round(TABLE * 8),
+    ),
     "matrices": (lambda x: tf.matmul(x, x, transpose_b=True), tf.round(SQUARES * 8)),
-    "strings": (lambda x: (tf.strings.to_number(x), tf.strings.length(x), tf.strings.lower(x + "A"), LOOK_UP.lookup(x)), WORDS),
-    "hashes": (lambda x: (tf.strings.to_hash_bucket_fast(x, 9), tf.strings.regex_replace(x, "2", "")), WORDS),
-    "examples": (lambda x: tf.io.parse_example(x, {"a": tf.io.FixedLenFeature([2], tf.float32)}), EXAMPLES),
+    "strings": (
+        lambda x: (
+            tf.strings.to_number(x),
+            tf.strings.length(x),
+            tf.strings.lower(x + "A"),
+            LOOK_UP.lookup(x),
+        ),
+        WORDS,
+    ),
+    "hashes": (
+        lambda x: (tf.strings.to_hash_bucket_fast(x, 9), tf.strings.regex_replace(x, "2", "")),
+        WORDS,
+    ),
+    "examples": (
+        lambda x: tf.io.parse_example(x, {"a": tf.io.FixedLenFeature([2], tf.float32)}),
+        EXAMPLES,
+    ),
     "raw": (lambda x: tf.io.decode_raw(x, tf.uint8, fixed_length=2), WORDS),
     "function": (lambda x: halved(x) + 1, TABLE),
     "condition": (chosen, TABLE),
     "scalar": (lambda x, y: x * y, TABLE, tf.constant(3.0)),
-    "checked": (lambda x: (tf.debugging.assert_less(x, 99.0), tf.ensure_shape(x, [None, 4]))[1], TABLE),
-    "as many labels": (lambda x, y: (tf.debugging.assert_equal(tf.shape(x)[0], tf.shape(y)[0]), x)[1], TABLE, LABELS),
+    "checked": (
+        lambda x: (tf.debugging.assert_less(x, 99.0), tf.ensure_shape(x, [None, 4]))[1],
+        TABLE,
+    ),
+    "as many labels": (
+        lambda x, y: (tf.debugging.assert_equal(tf.shape(x)[0], tf.shape(y)[0]), x)[1],
+        TABLE,
+        LABELS,
+    ),
     "Rescaling": (lambda x: rescaling(x), IMAGES),
     "Normalization": (lambda x: normalization(x), TABLE),
     "Resizing": (lambda x: resizing(x), IMAGES),
@@ -153,23 +257,37 @@ NOT = {
     "table of the batch": (lambda x, y: tf.gather(x, y), TABLE, LABELS),
     "padded to the longest": (lambda x: tf.strings.bytes_split(x).to_tensor(), WORDS),
     "added rows": (lambda x: tf.pad(x, [[0, 1], [0, 0]]), TABLE),
-    "as long as the first": (lambda x: tf.io.decode_raw(tf.strings.substr(x, 0, 1), tf.uint8), WORDS),
+    "as long as the first": (
+        lambda x: tf.io.decode_raw(tf.strings.substr(x, 0, 1), tf.uint8),
+        WORDS,
+    ),
     "unique": (lambda x: tf.unique(x)[1], WORDS),
-    "moments": (lambda x: tf.nn.batch_normalization(x, *tf.nn.moments(x, [0]), None, None, 1e-3), TABLE),
+    "moments": (
+        lambda x: tf.nn.batch_normalization(x, *tf.nn.moments(x, [0]), None, None, 1e-3),
+        TABLE,
+    ),
     "joined strings": (lambda x: tf.strings.reduce_join(x), WORDS),
     "an image": (lambda x: tf.image.adjust_contrast(x, 2.0), SQUARES[..., :3]),
     "colour of a vector": (lambda x: tf.image.rgb_to_hsv(x), TABLE[:3, 0]),
     "equal shapes": (lambda x: x == tf.constant([1.0, 2.0]), TABLE),  # False, not a row of them
-    "condition on the batch": (lambda x: tf.cond(tf.reduce_sum(x) > 0, lambda: x, lambda: -x), TABLE),
+    "condition on the batch": (
+        lambda x: tf.cond(tf.reduce_sum(x) > 0, lambda: x, lambda: -x),
+        TABLE,
+    ),
     "checked rows": (lambda x: (tf.debugging.assert_equal(tf.shape(x)[0], SAMPLES), x)[1], TABLE),
     "checked mean": (lambda x: (tf.debugging.assert_less(tf.reduce_mean(x), 9.0), x)[1], TABLE),
     "ensured rows": (lambda x: tf.ensure_shape(x, [SAMPLES, 4]), TABLE),
     "scalar": (lambda x, y: (x, y), TABLE, tf.constant(3.0)),
     "ragged": (lambda x: x * 2, tf.ragged.constant([[1], [2, 3]])),
     "sparse": (lambda x: x, tf.sparse.from_dense(TABLE)),
-    "variable-length": (lambda x: tf.io.parse_example(x, {"a": tf.io.VarLenFeature(tf.float32)}), EXAMPLES),
+    "variable-length": (
+        lambda x: tf.io.parse_example(x, {"a": tf.io.VarLenFeature(tf.float32)}),
+        EXAMPLES,
+    ),
     "the longest of the batch": (
-        lambda x: tf.io.parse_example(x, {"a": tf.io.FixedLenSequenceFeature([], tf.float32, allow_missing=True)}),
+        lambda x: tf.io.parse_example(
+            x, {"a": tf.io.FixedLenSequenceFeature([], tf.float32, allow_missing=True)}
+        ),
         EXAMPLES,
     ),
 }
@@ -177,7 +295,9 @@ NOT = {
 
 def traced(function, *batch):
     element = batch if len(batch) > 1 else batch[0]
-    return trace(function, tf.data.Dataset.from_tensors(element).element_spec), tf.nest.flatten(element)
+    return trace(function, tf.data.Dataset.from_tensors(element).element_spec), tf.nest.flatten(
+        element
+    )
 
 
 @pytest.mark.parametrize("name", FINE)
@@ -185,7 +305,8 @@ def test_per_sample_functions_give_the_same_on_a_shard(name):
     function, batch = traced(*FINE[name])
     assert why_not_per_sample(function.graph) == ""
     whole = function(*batch)
-    tolerance = 1e-5 if name == "rounded" else 0  # which values are computed together depends on their number
+    # Which values are computed together depends on their number.
+    tolerance = 1e-5 if name == "rounded" else 0
     for start, end in ((0, SAMPLES), (0, 1), (2, 5), (3, 7), (4, 4)):
         part = function(*(each[start:end] if each.shape.rank else each for each in batch))
         for one, other in zip(whole, part, strict=True):
@@ -204,9 +325,17 @@ def test_reasons():
     def why(function, *batch):
         return why_not_per_sample(traced(function, *batch)[0].graph)
 
-    assert why(lambda x: tf.abs(x - tf.reduce_mean(x, 0)), TABLE) == "may depend on whole batches (Mean)"
+    assert (
+        why(lambda x: tf.abs(x - tf.reduce_mean(x, 0)), TABLE)
+        == "may depend on whole batches (Mean)"
+    )
     assert why(lambda x: x + tf.random.uniform([]), TABLE) == "draws random numbers (RandomUniform)"
     assert why(lambda x: (x, 1), TABLE) == "returns a value without a batch axis"
-    assert why(lambda x: x, tf.ragged.constant([[1], [2, 3]])) == "takes ragged or sparse tensors, or datasets"
-    fixed = tf.data.Dataset.from_tensors(TABLE).map(lambda x: x / x.shape[0])._map_func.function.graph
+    assert (
+        why(lambda x: x, tf.ragged.constant([[1], [2, 3]]))
+        == "takes ragged or sparse tensors, or datasets"
+    )
+    fixed = (
+        tf.data.Dataset.from_tensors(TABLE).map(lambda x: x / x.shape[0])._map_func.function.graph
+    )
     assert why_not_per_sample(fixed) == "was traced for a fixed batch size"

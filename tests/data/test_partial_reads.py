@@ -23,7 +23,9 @@ def samples(source):
 def loader(source, workers=0, epochs=1, **kwargs):
     sampler = grain.samplers.IndexSampler(COUNT, shuffle=True, seed=2, num_epochs=epochs)
     operations = [Double(), WithNoise(), grain.transforms.Batch(40, **kwargs)]
-    return grain.DataLoader(data_source=source, sampler=sampler, operations=operations, worker_count=workers)
+    return grain.DataLoader(
+        data_source=source, sampler=sampler, operations=operations, worker_count=workers
+    )
 
 
 PARTIAL_READS = {
@@ -32,7 +34,9 @@ PARTIAL_READS = {
     "fewer samples than replicas": lambda source: samples(source)[:41].batch(40),
     "repeat": lambda source: samples(source).batch(40).repeat(2),
     "repeat before": lambda source: samples(source).repeat(2).batch(40),
-    "batches in another order": lambda source: samples(source).batch(40).shuffle(seed=1)[1:8].repeat(2),
+    "batches in another order": lambda source: (
+        samples(source).batch(40).shuffle(seed=1)[1:8].repeat(2)
+    ),
     "DataLoader": loader,
     "DataLoader, drop_remainder": lambda source: loader(source, epochs=2, drop_remainder=True),
     "DataLoader, 2 workers": lambda source: loader(source, workers=2),
@@ -64,7 +68,9 @@ def test_grain_is_read_in_part(kind, layout):
     for index, whole in enumerate(expected):
         found = [rank[index] for rank in ranks]
         assert len({int(each[FINGERPRINT_KEY][0]) for each in found}) == 1
-        shards = [found[rank][SHARDS_KEY][local] for rank in range(size) for local in range(num_local)]
+        shards = [
+            found[rank][SHARDS_KEY][local] for rank in range(size) for local in range(num_local)
+        ]
         for mine, other in zip(zip(*shards, strict=True), whole, strict=True):
             np.testing.assert_array_equal(np.concatenate(mine), other)
     num_samples = sum(len(labels) for _, labels in expected)
@@ -77,5 +83,7 @@ def test_what_cannot_be_read_in_part(kind):
 
 
 def test_other_seeds_give_other_facts():
-    facts = [read_grain(grain.MapDataset.range(9).shuffle(seed=seed).batch(4)).facts for seed in (1, 2)]
+    facts = [
+        read_grain(grain.MapDataset.range(9).shuffle(seed=seed).batch(4)).facts for seed in (1, 2)
+    ]
     assert facts == [{"elements": 3, "shuffle seeds": [1]}, {"elements": 3, "shuffle seeds": [2]}]

@@ -1,4 +1,6 @@
-"""Per-rank data, with the policies FILE and OFF: each sample is trained on once, and no file is read twice."""
+"""Per-rank data, with the policies FILE and OFF: each sample is trained on once, and no file is
+read twice.
+"""
 
 import logging
 import os
@@ -32,7 +34,9 @@ def files():
 
 
 def decode(record):
-    return tf.ensure_shape(tf.io.decode_raw(tf.strings.substr(record, 0, 4 * SAMPLES), tf.float32), [SAMPLES]), FAR
+    return tf.ensure_shape(
+        tf.io.decode_raw(tf.strings.substr(record, 0, 4 * SAMPLES), tf.float32), [SAMPLES]
+    ), FAR
 
 
 def samples(own):
@@ -47,8 +51,14 @@ def by(policy, dataset):
 
 def counting_model(strategy):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((SAMPLES,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
-        # The gradient of a sample is -1, whatever the batch it is in, while it is far from its target.
+        model = keras.Sequential(
+            [
+                keras.Input((SAMPLES,)),
+                keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros"),
+            ]
+        )
+        # The gradient of a sample is -1, whatever the batch it is in, while it is far from its
+        # target.
         model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError(reduction="sum"))
     return model
 
@@ -58,7 +68,9 @@ def times_seen(model):
 
 
 def bytes_read():
-    fields = dict(line.split(": ") for line in pathlib.Path("/proc/self/io").read_text().splitlines())
+    fields = dict(
+        line.split(": ") for line in pathlib.Path("/proc/self/io").read_text().splitlines()
+    )
     return int(fields["rchar"])
 
 
@@ -68,12 +80,16 @@ def test_each_file_is_read_by_one_rank():
     strategy, names = tfdist.HierarchicalStrategy(), files()
     readers = {
         "one after the other": Dataset.from_tensor_slices(names).flat_map(tf.data.TFRecordDataset),
-        "interleaved": Dataset.from_tensor_slices(names).interleave(tf.data.TFRecordDataset, cycle_length=2),
-        "by one reader": tf.data.TFRecordDataset(names),
-        "of one length": tf.data.FixedLengthRecordDataset(names, 4 * SAMPLES + FILLING_BYTES + 16, header_bytes=0).map(
-            lambda record: tf.strings.substr(record, 12, 4 * SAMPLES)
+        "interleaved": Dataset.from_tensor_slices(names).interleave(
+            tf.data.TFRecordDataset, cycle_length=2
         ),
-        "listed": Dataset.list_files("files/*", shuffle=False).interleave(tf.data.TFRecordDataset, num_parallel_calls=2),
+        "by one reader": tf.data.TFRecordDataset(names),
+        "of one length": tf.data.FixedLengthRecordDataset(
+            names, 4 * SAMPLES + FILLING_BYTES + 16, header_bytes=0
+        ).map(lambda record: tf.strings.substr(record, 12, 4 * SAMPLES)),
+        "listed": Dataset.list_files("files/*", shuffle=False).interleave(
+            tf.data.TFRecordDataset, num_parallel_calls=2
+        ),
     }
     of_files = sum(pathlib.Path(name).stat().st_size for name in names)
     model = counting_model(strategy)
@@ -91,10 +107,15 @@ def test_each_file_is_read_by_one_rank():
 def test_wrong_use_of_a_policy_is_reported():
     os.chdir(os.environ["TMPDIR"])
     strategy, names = tfdist.HierarchicalStrategy(), files()
-    for listed, facts in ((names[:1], {"files": 1, "ranks": 2}), (names[strategy.rank :], {"different_file_lists": 2})):
+    for listed, facts in (
+        (names[:1], {"files": 1, "ranks": 2}),
+        (names[strategy.rank :], {"different_file_lists": 2}),
+    ):
         with refused(UnsupportedError, **facts):
             counting_model(strategy).fit(
-                by(POLICY.FILE, tf.data.TFRecordDataset(listed).map(decode).batch(4)), shuffle=False, verbose=0
+                by(POLICY.FILE, tf.data.TFRecordDataset(listed).map(decode).batch(4)),
+                shuffle=False,
+                verbose=0,
             )
     check_the_same_data_on_all_ranks_warns(strategy)
 
@@ -117,4 +138,7 @@ def check_the_same_data_on_all_ranks_warns(strategy):
     model = counting_model(strategy)
     model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
-    assert any("all ranks seem to have the same samples" in each for each in warnings) == strategy.is_chief
+    assert (
+        any("all ranks seem to have the same samples" in each for each in warnings)
+        == strategy.is_chief
+    )

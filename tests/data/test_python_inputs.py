@@ -1,4 +1,6 @@
-"""Inputs other than a `tf.data.Dataset`: each rank reads only its shards, where partial reads are possible."""
+"""Inputs other than a `tf.data.Dataset`: each rank reads only its shards, where partial reads are
+possible.
+"""
 
 import importlib.util
 import math
@@ -29,7 +31,10 @@ class Rows(PyDataset):
     def __init__(self, seed=0, **kwargs):
         super().__init__(**kwargs)
         rng = np.random.default_rng(seed)
-        self.x, self.y = rng.normal(size=(ROWS, 3)).astype("float32"), rng.normal(size=(ROWS, 1)).astype("float32")
+        self.x, self.y = (
+            rng.normal(size=(ROWS, 3)).astype("float32"),
+            rng.normal(size=(ROWS, 1)).astype("float32"),
+        )
         self.read = 0
 
     def __len__(self):
@@ -51,11 +56,14 @@ class WholeBatches(Rows):
     num_rows = None
 
     def __getitem__(self, index):
-        return self.x[index * BATCH : (index + 1) * BATCH], self.y[index * BATCH : (index + 1) * BATCH]
+        return self.x[index * BATCH : (index + 1) * BATCH], self.y[
+            index * BATCH : (index + 1) * BATCH
+        ]
 
 
 def build():
-    model = keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")])  # has no weights before it sees data
+    # Has no weights before it sees data.
+    model = keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")])
     model.compile(keras.optimizers.SGD(0.05), "mse", metrics=["mae"])
     return model
 
@@ -64,7 +72,12 @@ def trained(model, data, **kwargs):
     """The results of `fit`, `evaluate` and `predict`, each on newly created data."""
     history = model.fit(data(), validation_data=data(), epochs=2, verbose=0, **kwargs).history
     weights = [each.ravel() for each in model.get_weights()]
-    return [*history.values(), *weights, model.evaluate(data(), verbose=0), model.predict(data(), verbose=0)]
+    return [
+        *history.values(),
+        *weights,
+        model.evaluate(data(), verbose=0),
+        model.predict(data(), verbose=0),
+    ]
 
 
 def assert_same(found, expected):
@@ -118,7 +131,8 @@ def test_pydatasets_that_differ():
 
 
 @pytest.mark.skipif(
-    not KERAS_3 or not importlib.util.find_spec("torch"), reason="needs torch, and Keras 3, which takes its DataLoader"
+    not KERAS_3 or not importlib.util.find_spec("torch"),
+    reason="needs torch, and Keras 3, which takes its DataLoader",
 )
 @on_ranks(Layout(2, 1, "mpi"))
 def test_torch_loaders_that_differ():
@@ -129,7 +143,12 @@ def test_torch_loaders_that_differ():
         model = build()
     data = Rows(seed=strategy.rank)
     rows = torch.utils.data.TensorDataset(torch.from_numpy(data.x), torch.from_numpy(data.y))
-    fails_on_all_ranks(model, torch.utils.data.DataLoader(rows, batch_size=BATCH), "it comes from Python code", shuffle=False)
+    fails_on_all_ranks(
+        model,
+        torch.utils.data.DataLoader(rows, batch_size=BATCH),
+        "it comes from Python code",
+        shuffle=False,
+    )
 
 
 def pairs(count=ROWS):
@@ -145,10 +164,15 @@ def pairs(count=ROWS):
     return grain.MapDataset.range(count).shuffle(seed=1).map(fetch), fetched
 
 
-@pytest.mark.skipif(not (KERAS_3 and importlib.util.find_spec("grain")), reason="needs grain, which Keras 2 does not take")
+@pytest.mark.skipif(
+    not (KERAS_3 and importlib.util.find_spec("grain")),
+    reason="needs grain, which Keras 2 does not take",
+)
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_datasets():
-    expected = once("a grain dataset", lambda: trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False))
+    expected = once(
+        "a grain dataset", lambda: trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False)
+    )
     strategy = HierarchicalStrategy()
     with strategy.scope():
         model = build()
@@ -191,7 +215,9 @@ class Shuffled(PyDataset):
 
 
 def check_resumes(data, name=""):
-    """Resumes between epochs and within one, with data that each start of the script creates again."""
+    """Resumes between epochs and within one, with data that each start of the script creates
+    again.
+    """
     strategy = HierarchicalStrategy()
     kwargs = {"data": data, "strategy": strategy, "settings": {"every_steps": 1}}
     whole, _ = run(shared_folder(strategy, f"whole{name}"), 3, **kwargs)
@@ -204,18 +230,29 @@ def check_resumes(data, name=""):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pydataset_goes_on_where_it_was():
-    check_resumes(lambda: {"x": Shuffled(), "shuffle": KERAS_3})  # Keras 2 shuffles by Python's global generator
+    # Keras 2 shuffles by Python's global generator.
+    check_resumes(lambda: {"x": Shuffled(), "shuffle": KERAS_3})
 
 
 def grain_batches():
     import grain
 
     x, y = some_data()
-    return grain.MapDataset.range(len(x)).shuffle(seed=1).map(lambda number: (x[number], y[number])).batch(12)
+    return (
+        grain.MapDataset.range(len(x))
+        .shuffle(seed=1)
+        .map(lambda number: (x[number], y[number]))
+        .batch(12)
+    )
 
 
-@pytest.mark.skipif(not (KERAS_3 and importlib.util.find_spec("grain")), reason="needs grain, which Keras 2 does not take")
+@pytest.mark.skipif(
+    not (KERAS_3 and importlib.util.find_spec("grain")),
+    reason="needs grain, which Keras 2 does not take",
+)
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_resumes():
     check_resumes(lambda: {"x": grain_batches(), "shuffle": False})
-    check_resumes(lambda: {"x": grain_batches().repeat(), "steps_per_epoch": 3, "shuffle": False}, "-endless")
+    check_resumes(
+        lambda: {"x": grain_batches().repeat(), "steps_per_epoch": 3, "shuffle": False}, "-endless"
+    )

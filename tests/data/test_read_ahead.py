@@ -23,13 +23,20 @@ def test_only_gpus_are_copied_to():
     assert not iterator.are_gpus(["/device:CPU:0"])
 
 
-@pytest.mark.skipif(keras.__version__ < "3", reason="the train function of Keras 2 reads its batches itself")
+@pytest.mark.skipif(
+    keras.__version__ < "3", reason="the train function of Keras 2 reads its batches itself"
+)
 @on_ranks(Layout(1, devices=2), Layout(2, launcher="mpi"))
 def test_training_is_the_same():
     strategy = tfdist.HierarchicalStrategy()
     with stand_ins(), mock.patch.object(iterator, "ReadAhead", wraps=iterator.ReadAhead) as begun:
         (ours, _), (plain, _) = train(
-            strategy, mlp, some_data(), fit={"epochs": 3, "batch_size": 10}, loss=lambda: "mse", optimizer=lambda: "sgd"
+            strategy,
+            mlp,
+            some_data(),
+            fit={"epochs": 3, "batch_size": 10},
+            loss=lambda: "mse",
+            optimizer=lambda: "sgd",
         )
     assert begun.called
     for a, b in zip(ours.get_weights(), plain.get_weights(), strict=True):
@@ -39,7 +46,11 @@ def test_training_is_the_same():
 @on_ranks(Layout(1, devices=2))
 def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     strategy = tfdist.HierarchicalStrategy()
-    dataset = tf.data.Dataset.range(12).map(lambda number: (tf.cast(number, tf.float32), tf.strings.as_string(number))).batch(4)
+    dataset = (
+        tf.data.Dataset.range(12)
+        .map(lambda number: (tf.cast(number, tf.float32), tf.strings.as_string(number)))
+        .batch(4)
+    )
     batches = iter(strategy.experimental_distribute_dataset(dataset))
     with stand_ins():
         batches.read_ahead()
@@ -50,4 +61,6 @@ def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     expected = [[part.numpy().tolist() for part in numbers.values] for numbers, _ in batches]
     assert expected == [[[4, 5], [6, 7]], [[8, 9], [10, 11]]]
     batches.seek(place)
-    assert [[part.numpy().tolist() for part in numbers.values] for numbers, _ in batches] == expected
+    assert [
+        [part.numpy().tolist() for part in numbers.values] for numbers, _ in batches
+    ] == expected

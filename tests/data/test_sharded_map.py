@@ -1,6 +1,7 @@
 """The shards that ranks read of a dataset add up to what one process reads.
 
-With `TFDIST_ALL_LAYOUTS=1`, each dataset is read in each layout; else in one of the two most general, in turns.
+With `TFDIST_ALL_LAYOUTS=1`, each dataset is read in each layout; else in one of the two most
+general, in turns.
 """
 
 import os
@@ -30,16 +31,29 @@ def joined_batches(make, size, num_local):
     ranks = []
     for rank in range(size):
         tf.random.set_seed(1)
-        source = GlobalInput(make(), World(rank, Topology(tuple(map(str, range(size))), (num_local,) * size)))
-        elements = [element if source.elements == "fingerprinted shards" else (0, element) for element in source.dataset]
-        ranks.append([(int(fingerprint), shards if num_local > 1 else (shards,)) for fingerprint, shards in elements])
+        source = GlobalInput(
+            make(), World(rank, Topology(tuple(map(str, range(size))), (num_local,) * size))
+        )
+        elements = [
+            element if source.elements == "fingerprinted shards" else (0, element)
+            for element in source.dataset
+        ]
+        ranks.append(
+            [
+                (int(fingerprint), shards if num_local > 1 else (shards,))
+                for fingerprint, shards in elements
+            ]
+        )
     for step in zip(*ranks, strict=True):
         assert len({fingerprint for fingerprint, _ in step}) == 1
         shards = [step[rank][1][local] for rank in range(size) for local in range(num_local)]
         if source.padding:
             longest = max(shard.shape[1] for shard in shards)
             shards = [
-                pad_to_longest((shard,), source.padding, lambda _, size=longest: tf.constant(size, tf.int64))[0] for shard in shards
+                pad_to_longest(
+                    (shard,), source.padding, lambda _, size=longest: tf.constant(size, tf.int64)
+                )[0]
+                for shard in shards
             ]
         yield tf.nest.map_structure(_join, *shards)
 
@@ -63,7 +77,9 @@ def test_ranks_read_what_one_process_reads(chain):
     assert plan_sharding(read_chain(make())).is_sharded == is_sharded
     expected = batches_of(make)
     turn = list(CHAINS).index(chain) % 2
-    for size, num_local in LAYOUTS if os.environ.get("TFDIST_ALL_LAYOUTS") else LAYOUTS[turn : turn + 1]:
+    for size, num_local in (
+        LAYOUTS if os.environ.get("TFDIST_ALL_LAYOUTS") else LAYOUTS[turn : turn + 1]
+    ):
         found = list(joined_batches(make, size, num_local))
         assert len(found) == len(expected)
         for batch, whole in zip(found, expected, strict=True):
@@ -80,14 +96,19 @@ def test_a_dataset_that_is_read_again_continues_as_in_one_process():
     world = World(0, Topology(("a", "b"), (1, 1)))
 
     def count(number):
-        return tf.ensure_shape(tf.numpy_function(lambda x: calls.append(1) or x, [number], tf.int64, stateful=False), [])
+        return tf.ensure_shape(
+            tf.numpy_function(lambda x: calls.append(1) or x, [number], tf.int64, stateful=False),
+            [],
+        )
 
     tf.random.set_seed(1)
     shuffled = tf.data.Dataset.range(8).map(abs).shuffle(8, seed=1).batch(8)
     expected = [next(iter(shuffled)).numpy().tolist() for _ in range(3)]
     tf.random.set_seed(1)
     shuffled = tf.data.Dataset.range(8).map(abs).shuffle(8, seed=1).batch(8)
-    assert [samples_of(lambda: GlobalInput(shuffled, world)) for _ in range(3)] == [[samples[:4]] for samples in expected]
+    assert [samples_of(lambda: GlobalInput(shuffled, world)) for _ in range(3)] == [
+        [samples[:4]] for samples in expected
+    ]
     cached = tf.data.Dataset.range(8).map(count).batch(4).cache()
     for _ in range(3):
         assert samples_of(lambda: GlobalInput(cached, world)) == [[0, 1], [4, 5]]

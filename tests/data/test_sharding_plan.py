@@ -24,12 +24,26 @@ def scopes(plan):
         (("source", "map", "batch"), ["batch: own", "map: own", "source: all"]),
         (
             ("source", "map", "shuffle", "map", "repeat", "batch", "prefetch"),
-            ["prefetch: own", "batch: own", "repeat: before", "map: own", "shuffle: before", "map: own", "source: all"],
+            [
+                "prefetch: own",
+                "batch: own",
+                "repeat: before",
+                "map: own",
+                "shuffle: before",
+                "map: own",
+                "source: all",
+            ],
         ),
-        (("source", "shuffle", "map", "cache", "batch"), ["batch: own", "cache: own", "map: own", "shuffle: all", "source: all"]),
+        (
+            ("source", "shuffle", "map", "cache", "batch"),
+            ["batch: own", "cache: own", "map: own", "shuffle: all", "source: all"],
+        ),
         (("source", "map", "filter", "map", "batch"), ["batch: own", "map: own", "filter: all"]),
         (("source", "map", "filter", "batch"), ["batch: all", "filter: all"]),
-        (("source", "batch", "map", "shuffle"), ["shuffle: own", "map: own", "batch: all", "source: all"]),
+        (
+            ("source", "batch", "map", "shuffle"),
+            ["shuffle: own", "map: own", "batch: all", "source: all"],
+        ),
         (("source", "batch", "map", "filter", "take"), ["take: all", "filter: all"]),
     ],
 )
@@ -41,8 +55,16 @@ def test_the_scope_of_each_transformation(kinds, expected):
     ("source", "mapped", "reason"),
     [
         (Node("source", element_bytes=None), Node("map"), "its input samples differ in shape"),
-        (Node("source", element_bytes=10_000), Node("map", element_bytes=100), "its input is larger than what it returns"),
-        (Node("source"), Node("map", why_global=lambda: "its function draws"), "its function draws"),
+        (
+            Node("source", element_bytes=10_000),
+            Node("map", element_bytes=100),
+            "its input is larger than what it returns",
+        ),
+        (
+            Node("source"),
+            Node("map", why_global=lambda: "its function draws"),
+            "its function draws",
+        ),
     ],
 )
 def test_maps_that_cannot_be_sharded(source, mapped, reason):
@@ -53,7 +75,9 @@ def test_maps_that_cannot_be_sharded(source, mapped, reason):
 
 def test_a_map_is_deferred_if_its_input_is_small():
     decode = Node("map", element_bytes=None)  # images of any size
-    node = chain("source", "decode", "batch", source=Node("source", element_bytes=64), decode=decode)
+    node = chain(
+        "source", "decode", "batch", source=Node("source", element_bytes=64), decode=decode
+    )
     assert plan_sharding(node).is_sharded
     resized = Node("map", node.inputs, element_bytes=600_000)
     assert plan_sharding(Node("batch", (resized,))).is_sharded
@@ -61,7 +85,9 @@ def test_a_map_is_deferred_if_its_input_is_small():
 
 def test_the_size_of_a_sample_is_counted_once():
     source, resize = Node("source", element_bytes=10_000), Node("map", element_bytes=5_000)
-    assert plan_sharding(chain("source", "shuffle", "repeat", "take", "map", "batch", source=source, map=resize)).is_sharded
+    assert plan_sharding(
+        chain("source", "shuffle", "repeat", "take", "map", "batch", source=source, map=resize)
+    ).is_sharded
 
 
 def test_zipped_datasets_are_planned_separately():
@@ -73,7 +99,9 @@ def test_zipped_datasets_are_planned_separately():
         "source: all",
         "filter: all",
     ]
-    assert scopes(plan_sharding(Node("zip", (chain("source", "map", "batch"), chain("source", "batch"))))) == [
+    assert scopes(
+        plan_sharding(Node("zip", (chain("source", "map", "batch"), chain("source", "batch"))))
+    ) == [
         "zip: own",
         "batch: own",
         "map: own",
@@ -84,7 +112,9 @@ def test_zipped_datasets_are_planned_separately():
 
 
 def test_explain_plan():
-    assert explain_plan(plan_sharding(chain("range", "map", "filter", "map", "shuffle", "batch")), 4).splitlines() == [
+    assert explain_plan(
+        plan_sharding(chain("range", "map", "filter", "map", "shuffle", "batch")), 4
+    ).splitlines() == [
         "         samples per rank",
         "batch    its own, 1 of 4",
         "shuffle  all, before they are mapped",

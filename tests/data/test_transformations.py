@@ -60,8 +60,16 @@ def test_static_batch_size_and_unseeded_shuffle():
 
 def test_the_steps_after_a_flat_map_are_unknown():
     batches = rampable(tf.data.Dataset.range(8), 2)
-    assert steps_of(batches.map(tf.square).map(tf.square, 2).prefetch(1).with_options(tf.data.Options())) == 4
-    assert steps_of(batches.flat_map(lambda batch: tf.data.Dataset.from_tensors(batch).repeat(2))) is None
+    assert (
+        steps_of(
+            batches.map(tf.square).map(tf.square, 2).prefetch(1).with_options(tf.data.Options())
+        )
+        == 4
+    )
+    assert (
+        steps_of(batches.flat_map(lambda batch: tf.data.Dataset.from_tensors(batch).repeat(2)))
+        is None
+    )
 
 
 def test_batching_runs_no_operation_for_each_sample():

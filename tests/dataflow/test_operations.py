@@ -62,20 +62,32 @@ EXACT = {
     "penalty": penalty_through_a_statistic,
     "unknown_rank": through_an_unknown_rank,
     "carried": carried_by_a_loop,
-    "float_shape": lambda y, p, layer: tf.reduce_sum((y - p) ** 2) / tf.reduce_prod(tf.cast(tf.shape(p), tf.float32)),
-    "guarded_count": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / tf.cast(tf.maximum(1, tf.shape(p)[0]), tf.float32),
-    "filtered_in_a_function": lambda y, p, layer: tf.function(lambda e: tf.reduce_mean(e[e > 0.3]), autograph=False)(errors(y, p)),
-    "guide_in_a_branch": lambda y, p, layer: tf.cond(layer.bias[0] < 9, lambda: LOSSES["guide"](y, p, layer), lambda: 0.0),
+    "float_shape": lambda y, p, layer: (
+        tf.reduce_sum((y - p) ** 2) / tf.reduce_prod(tf.cast(tf.shape(p), tf.float32))
+    ),
+    "guarded_count": lambda y, p, layer: (
+        tf.reduce_sum(errors(y, p)) / tf.cast(tf.maximum(1, tf.shape(p)[0]), tf.float32)
+    ),
+    "filtered_in_a_function": lambda y, p, layer: tf.function(
+        lambda e: tf.reduce_mean(e[e > 0.3]), autograph=False
+    )(errors(y, p)),
+    "guide_in_a_branch": lambda y, p, layer: tf.cond(
+        layer.bias[0] < 9, lambda: LOSSES["guide"](y, p, layer), lambda: 0.0
+    ),
 }
 # These cannot be followed, and are right since they are means.
 ASSUMED = {
     "stacked": stacked_by_a_loop,
     "trimmed": trimmed_to_the_longest,
-    "guarded_branch": lambda y, p, layer: tf.cond(count(y) > 0, lambda: tf.reduce_sum(errors(y, p)) / count(y), lambda: 0.0),
+    "guarded_branch": lambda y, p, layer: tf.cond(
+        count(y) > 0, lambda: tf.reduce_sum(errors(y, p)) / count(y), lambda: 0.0
+    ),
 }
 DIFFERENT = {
     "halves": lambda y, p, layer: mean(*tf.split(p, 2)),
-    "neighbors": lambda y, p, layer: mean(p, tf.gather(p, tf.range(1, tf.shape(p)[0] + 1) % tf.shape(p)[0])),
+    "neighbors": lambda y, p, layer: mean(
+        p, tf.gather(p, tf.range(1, tf.shape(p)[0] + 1) % tf.shape(p)[0])
+    ),
 }
 
 
@@ -93,4 +105,6 @@ def test_what_is_followed_is_exact_and_the_rest_warns():
 
     # A step that reads its static batch size is traced with it.
     losses = {"static": lambda y, p, layer: tf.reduce_sum(errors(y, p)) / (y.shape[0] or count(y))}
-    assert_as_one_process(tfdist.HierarchicalStrategy(), "static size", lambda: train_heads(losses, samples=BATCH))
+    assert_as_one_process(
+        tfdist.HierarchicalStrategy(), "static size", lambda: train_heads(losses, samples=BATCH)
+    )

@@ -1,10 +1,12 @@
-"""Training whose ranks are killed, held up, cut off and joined at random, compared with training that is left alone.
+"""Training whose ranks are killed, held up, cut off and joined at random, compared with training
+that is left alone.
 
 make soak-elastic
 python tests/elastic/soak.py --events 60 --seed 0
 python tests/elastic/soak.py --events 60 --seed 0 --engine horovod
 
-As root, ranks run on three test hosts (tests/netlab.py), and over TCP cables are pulled too: Horovod needs 10 s to notice that.
+As root, ranks run on three test hosts (tests/netlab.py), and over TCP cables are pulled too:
+Horovod needs 10 s to notice that.
 """
 
 import argparse
@@ -75,14 +77,24 @@ def train(folder: str) -> None:
     keras.utils.set_random_seed(3)
     x = np.random.default_rng(0).normal(size=(STEPS * BATCH, 8)).astype("float32")
     y = (x.sum(1, keepdims=True) > 0).astype("float32")
-    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(16, "tanh"), keras.layers.Dense(1, "sigmoid")])
+    model = keras.Sequential(
+        [keras.Input((8,)), keras.layers.Dense(16, "tanh"), keras.layers.Dense(1, "sigmoid")]
+    )
     model.compile(keras.optimizers.Adam(0.003), "binary_crossentropy", metrics=["accuracy", "AUC"])
     files = [
         callbacks.CheckpointAndResume(pathlib.Path(folder, "checkpoints")),
         keras.callbacks.ModelCheckpoint(str(pathlib.Path(folder, "model.keras"))),
         keras.callbacks.CSVLogger(str(pathlib.Path(folder, "log.csv"))),
     ]
-    model.fit(x, y, batch_size=BATCH, epochs=EPOCHS, verbose=0, validation_data=(x[:50], y[:50]), callbacks=[LogSteps(), *files])
+    model.fit(
+        x,
+        y,
+        batch_size=BATCH,
+        epochs=EPOCHS,
+        verbose=0,
+        validation_data=(x[:50], y[:50]),
+        callbacks=[LogSteps(), *files],
+    )
     np.savez(pathlib.Path(folder, f"weights{number}.npz"), *model.get_weights())
 
 
@@ -92,7 +104,19 @@ def launch(folder: str, hosts: str) -> int:
 
     host_pool.COOLDOWN_S = 0.05
     where = ["-H", hosts] if hosts else []
-    sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "4", *where, sys.executable, __file__, "--train", folder]
+    sys.argv[1:] = [
+        "-np",
+        "3",
+        "--min-np",
+        "1",
+        "--max-np",
+        "4",
+        *where,
+        sys.executable,
+        __file__,
+        "--train",
+        folder,
+    ]
     return workers.main()
 
 
@@ -111,27 +135,46 @@ class Job:
     def __init__(self, folder: pathlib.Path, draw: random.Random, lab: Lab | None) -> None:
         self.folder, self._draw, self.events, self._lab = folder, draw, [], lab
         self._output = open(folder / "output.txt", "w")
-        environ = {**os.environ, **(lab.environ() if lab else {}), "TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH}
+        environ = {
+            **os.environ,
+            **(lab.environ() if lab else {}),
+            "TF_CPP_MIN_LOG_LEVEL": "2",
+            "PYTHONPATH": PYTHONPATH,
+        }
         environ |= {"TF_NUM_INTRAOP_THREADS": "1", "TFDIST_SILENCE_S": "3"}
         command = [sys.executable, __file__, "--launch", str(folder)]
         if lab:
-            hosts = ",".join(f"{host}:{slots}" for host, slots in zip(lab.hosts, SLOTS, strict=True))
+            hosts = ",".join(
+                f"{host}:{slots}" for host, slots in zip(lab.hosts, SLOTS, strict=True)
+            )
             command = lab.command([*command, "--hosts", hosts])
-        self.process = subprocess.Popen(command, stdout=self._output, stderr=self._output, env=environ)
+        self.process = subprocess.Popen(
+            command, stdout=self._output, stderr=self._output, env=environ
+        )
 
     def ranks(self) -> dict[int, int]:
         """How many steps each living rank has done, by its process."""
         found = {}
         for log in self.folder.glob("*.log"):
             pid, *steps = log.read_text().split("\n")
-            if pid and psutil.pid_exists(int(pid)) and psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE:
+            if (
+                pid
+                and psutil.pid_exists(int(pid))
+                and psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
+            ):
                 found[int(pid)] = len(steps) - 1 - steps.count("saves")
         return found
 
     def trained(self) -> list[int]:
-        """Those of them that have just done a step: one that was left out lives on until it has ended."""
+        """Those of them that have just done a step: one that was left out lives on until it has
+        ended.
+        """
         since_s = time.time() - RECENT_S
-        recent = {log.read_text().split("\n")[0] for log in self.folder.glob("*.log") if log.stat().st_mtime > since_s}
+        recent = {
+            log.read_text().split("\n")[0]
+            for log in self.folder.glob("*.log")
+            if log.stat().st_mtime > since_s
+        }
         return [pid for pid, steps in self.ranks().items() if steps and str(pid) in recent]
 
     def disturb(self) -> None:
@@ -145,7 +188,9 @@ class Job:
             "hold up": trained[1:],
             "kill the first": trained[1:],
             "kill who saves": trained[1:],
-            "cut off": [self._lab] if self._lab and trained[1:] and os.environ["SOAK_ENGINE"] == "auto" else [],
+            "cut off": [self._lab]
+            if self._lab and trained[1:] and os.environ["SOAK_ENGINE"] == "auto"
+            else [],
         }
         possible = [name for name, ranks in kinds.items() if ranks]
         if not possible:
@@ -158,7 +203,8 @@ class Job:
             self._lab.cut(host)
             time.sleep(self._draw.uniform(0, 8))
             self._lab.reconnect(host)
-            time.sleep(NOTICED_AFTER_S)  # who leaves, since others are out of reach, cannot know that these are killed next
+            # Who leaves, since others are out of reach, cannot know that these are killed next.
+            time.sleep(NOTICED_AFTER_S)
         elif kind == "hold up":
             (pid,) = self._draw.sample(trained, 1)
             os.kill(pid, signal.SIGSTOP)
@@ -166,14 +212,19 @@ class Job:
             with contextlib.suppress(ProcessLookupError):  # its job has ended
                 os.kill(pid, signal.SIGCONT)
         else:
-            chosen = {"kill one that joins": young, "kill the first": sorted(trained)[:1]}.get(kind, trained)
+            chosen = {"kill one that joins": young, "kill the first": sorted(trained)[:1]}.get(
+                kind, trained
+            )
             for pid in self._draw.sample(chosen, 2 if kind == "kill two" else 1):
                 kill(pid)
         self.events.append(kind)
 
     def _kill_who_saves(self) -> None:
         """Waits until a rank is about to finish a checkpoint."""
-        begun, end_s = {log: log.stat().st_size for log in self.folder.glob("*.log")}, time.monotonic() + 5
+        begun, end_s = (
+            {log: log.stat().st_size for log in self.folder.glob("*.log")},
+            time.monotonic() + 5,
+        )
         while time.monotonic() < end_s and self.process.poll() is None:
             for log, size in begun.items():
                 if "saves\n" in log.read_text()[size:]:  # steps go on meanwhile
@@ -203,7 +254,11 @@ class Job:
                 raise TimeoutError(f"No step for {limit_s:g} s after {self.events[-5:]}")
             if now and time.monotonic() > next_s and len(self.events) < events:
                 self.disturb()
-                next_s = time.monotonic() + PAUSES_S[os.environ.get("SOAK_ENGINE", "auto")] + self._draw.expovariate(1 / 1.0)
+                next_s = (
+                    time.monotonic()
+                    + PAUSES_S[os.environ.get("SOAK_ENGINE", "auto")]
+                    + self._draw.expovariate(1 / 1.0)
+                )
 
     def faults(self, expected: list) -> list[str]:
         """What is not as if it had been left alone."""
@@ -215,15 +270,26 @@ class Job:
         lines = list(csv.DictReader(open(self.folder / "log.csv")))
         found = [] if weights else ["no rank came to the end"]
         for each in weights:
-            difference = max(abs(each[name] - theirs).max() for name, theirs in zip(each.files, expected, strict=True))
+            difference = max(
+                abs(each[name] - theirs).max()
+                for name, theirs in zip(each.files, expected, strict=True)
+            )
             found += [f"weights differ by {difference:.1e}"] if difference > 1e-5 else []
-        found += [] if [int(line["epoch"]) for line in lines] == list(range(EPOCHS)) else [f"log.csv has {len(lines)} epochs"]
+        found += (
+            []
+            if [int(line["epoch"]) for line in lines] == list(range(EPOCHS))
+            else [f"log.csv has {len(lines)} epochs"]
+        )
         found += [] if load(self.folder / "checkpoints") else ["no checkpoint"]
-        return found + ([] if self.process.returncode == 0 else [f"exit code {self.process.returncode}"])
+        return found + (
+            [] if self.process.returncode == 0 else [f"exit code {self.process.returncode}"]
+        )
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Disturbs the ranks of jobs, and looks whether anything comes of it.")
+    parser = argparse.ArgumentParser(
+        description="Disturbs the ranks of jobs, and looks whether anything comes of it."
+    )
     parser.add_argument("--events", type=int, default=60)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--engine", choices=PAUSES_S, default="auto")
@@ -252,7 +318,9 @@ def main() -> int:
     return failed
 
 
-def soak(draw: random.Random, lab: Lab | None, events: int, expected: list) -> tuple[Job, list[str]]:
+def soak(
+    draw: random.Random, lab: Lab | None, events: int, expected: list
+) -> tuple[Job, list[str]]:
     """A job that was disturbed, and what is wrong with what came out."""
     job = Job(pathlib.Path(tempfile.mkdtemp(prefix="tfdist-soak-")), draw, lab)
     try:

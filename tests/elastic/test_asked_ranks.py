@@ -38,7 +38,16 @@ def test_workers_join_when_the_batch_size_ramp_requests_them(tmp_path):
     (tmp_path / "hosts").write_text("localhost:1")
     (tmp_path / "hosts.sh").write_text("#!/bin/sh\ncat hosts\n")
     (tmp_path / "hosts.sh").chmod(0o755)
-    elastic = ["-np", "1", "--min-np", "1", "--max-np", "4", "--host-discovery-script", "./hosts.sh"]
+    elastic = [
+        "-np",
+        "1",
+        "--min-np",
+        "1",
+        "--max-np",
+        "4",
+        "--host-discovery-script",
+        "./hosts.sh",
+    ]
     done = subprocess.run(
         ["tfdist", "run", *elastic, "train.py"],
         env=launch_environ(tmp_path),

@@ -33,7 +33,9 @@ def test_horovod_restarts_among_the_remaining_ranks():
 
 @on_ranks(Layout(3, 1, "tensorflow", most=3))
 def test_horovod_ends_at_once_where_nobody_is_lost():
-    """Its connections were closed under it, and now and then it waited for one of them as long as it can."""
+    """Its connections were closed under it, and now and then it waited for one of them as long as
+    it can.
+    """
     pytest.importorskip("horovod")
     control, backend = create_communicator("horovod", is_elastic=True)
     for number in range(8):
@@ -56,12 +58,31 @@ strategy.is_chief and np.savez("found.npz", *found)
 
 def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
-    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "4", sys.executable, "-c", forked(MPI_SCRIPT)]
-    done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    command = [
+        "mpirun",
+        "--with-ft",
+        "ulfm",
+        "--oversubscribe",
+        "-np",
+        "4",
+        sys.executable,
+        "-c",
+        forked(MPI_SCRIPT),
+    ]
+    done = subprocess.run(
+        command,
+        env=launch_environ(tmp_path),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
     assert done.returncode == 0, done.stderr[-3000:]
     with np.load(tmp_path / "found.npz") as file:
         found = [file[name] for name in file.files]
-    for mine, theirs in zip(found, once("short elastic fit", lambda: train_long(epochs=10)), strict=True):
+    for mine, theirs in zip(
+        found, once("short elastic fit", lambda: train_long(epochs=10)), strict=True
+    ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -78,7 +99,24 @@ open(f"done{strategy.rank}", "w").close()
 
 def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
-    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "3", sys.executable, "-c", forked(COMPRESSING_SCRIPT)]
-    done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    command = [
+        "mpirun",
+        "--with-ft",
+        "ulfm",
+        "--oversubscribe",
+        "-np",
+        "3",
+        sys.executable,
+        "-c",
+        forked(COMPRESSING_SCRIPT),
+    ]
+    done = subprocess.run(
+        command,
+        env=launch_environ(tmp_path),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
     assert done.returncode == 0, done.stderr[-3000:]
     assert len(list(tmp_path.glob("done*"))) == 2, done.stderr[-3000:]

@@ -37,7 +37,9 @@ sys.stdin.read()
 def test_only_the_majority_of_a_partitioned_network_continues():
     with Lab(2) as lab:
         hosts = [0, 1, 1]
-        addresses = ",".join(f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts))
+        addresses = ",".join(
+            f"{lab.address(lab.hosts[host])}:{2100 + rank}" for rank, host in enumerate(hosts)
+        )
         ranks = [
             subprocess.Popen(
                 lab.command([sys.executable, "-c", forked(RANK), str(rank), addresses], host),

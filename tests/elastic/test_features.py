@@ -1,4 +1,6 @@
-"""Sharded input, executions of several steps, pipelines, compression and DGC, while a worker joins and a rank is killed."""
+"""Sharded input, executions of several steps, pipelines, compression and DGC, while a worker joins
+and a rank is killed.
+"""
 
 import logging
 import os
@@ -33,7 +35,9 @@ X, Y = np.random.default_rng(0).normal(size=(2, BATCH * STEPS - 4, WIDTH)).astyp
 
 
 class Churn(keras.callbacks.Callback):
-    """A worker joins after the first execution of epoch 1, and rank 1 is killed at the second step of epoch 2."""
+    """A worker joins after the first execution of epoch 1, and rank 1 is killed at the second step
+    of epoch 2.
+    """
 
     def __init__(self):
         super().__init__()
@@ -54,7 +58,9 @@ class Churn(keras.callbacks.Callback):
 
     def on_train_batch_begin(self, batch, logs=None):
         if (self.epoch, batch, this_rank()) == (2, 0, 1):
-            calls = iter([self.coordinator.barrier, lambda *_: os.kill(os.getpid(), signal.SIGKILL)])
+            calls = iter(
+                [self.coordinator.barrier, lambda *_: os.kill(os.getpid(), signal.SIGKILL)]
+            )
             self.coordinator.barrier = lambda *arguments: next(calls)(*arguments)
 
     def on_train_batch_end(self, batch, logs=None):
@@ -71,14 +77,17 @@ class Churn(keras.callbacks.Callback):
 def distribute(most=3, per_host=1, **options):
     if this_rank() >= most:  # the replacement of the killed rank
         time.sleep(60)
-    # Only the topology gets these names: MPI ranks would connect to what `socket.gethostname` returns.
+    # Only the topology gets these names: MPI ranks would connect to what `socket.gethostname`
+    # returns.
     control_plane.socket = mock.Mock(gethostname=lambda: f"host{this_rank() // per_host}")
     return tfdist.distribute(**options)
 
 
 def create_model():
     keras.utils.set_random_seed(0)
-    return keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "tanh"), keras.layers.Dense(WIDTH)])
+    return keras.Sequential(
+        [keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "tanh"), keras.layers.Dense(WIDTH)]
+    )
 
 
 def fit(model, *data, **arguments):
@@ -93,15 +102,33 @@ def assert_close(found, expected, atol=1e-5):
 
 def train_on_dataset(decoded, callbacks=()):
     def decode(index):
-        pair = tf.numpy_function(lambda i: decoded.append(i) or (X[i], Y[i]), [index], [tf.float32] * 2, stateful=False)
+        pair = tf.numpy_function(
+            lambda i: decoded.append(i) or (X[i], Y[i]), [index], [tf.float32] * 2, stateful=False
+        )
         return tuple(tf.ensure_shape(each, [WIDTH]) for each in pair)
 
     model = create_model()
     model.compile(keras.optimizers.SGD(0.5, momentum=0.9), "mse", steps_per_execution=2)
-    data = tf.data.Dataset.range(len(X)).shuffle(50, seed=1).map(decode, 2).shuffle(50, seed=2).batch(BATCH).prefetch(1)
-    validation = tf.data.Dataset.from_tensor_slices((X, Y)).map(lambda x, y: (2 * x, y)).shuffle(50, seed=3).take(9).batch(8)
+    data = (
+        tf.data.Dataset.range(len(X))
+        .shuffle(50, seed=1)
+        .map(decode, 2)
+        .shuffle(50, seed=2)
+        .batch(BATCH)
+        .prefetch(1)
+    )
+    validation = (
+        tf.data.Dataset.from_tensor_slices((X, Y))
+        .map(lambda x, y: (2 * x, y))
+        .shuffle(50, seed=3)
+        .take(9)
+        .batch(8)
+    )
     clear = keras.callbacks.LambdaCallback(on_epoch_begin=lambda *_: decoded.clear())
-    return [*fit(model, data, validation_data=validation, callbacks=[clear, *callbacks]), model.predict(validation, verbose=0)]
+    return [
+        *fit(model, data, validation_data=validation, callbacks=[clear, *callbacks]),
+        model.predict(validation, verbose=0),
+    ]
 
 
 @on_ranks(JOB)
@@ -124,7 +151,9 @@ def train_on_arrays(model, callbacks=(), jit=False):
 def test_pipelines_within_processes_match_the_plain_model():
     expected = once("elastic pipeline", lambda: train_on_arrays(create_model()))
     distribute(pipelined=True)
-    assert_close(train_on_arrays(PipelineModel(create_model(), 2, "gpipe"), [Churn()], jit=True), expected)
+    assert_close(
+        train_on_arrays(PipelineModel(create_model(), 2, "gpipe"), [Churn()], jit=True), expected
+    )
 
 
 class Rows(keras.utils.PyDataset):
@@ -139,15 +168,26 @@ class Rows(keras.utils.PyDataset):
 
     def rows(self, index, start, stop):
         self.sizes = [*getattr(self, "sizes", []), stop - start]
-        return (X[index * BATCH :][start:stop, 0] > 0).astype("int32"), Y[index * BATCH :][start:stop]
+        return (X[index * BATCH :][start:stop, 0] > 0).astype("int32"), Y[index * BATCH :][
+            start:stop
+        ]
 
 
 def train_on_rows(rows, callbacks=(), jit=False):
     keras.utils.set_random_seed(0)
     model = keras.Sequential(
-        [keras.Input((), dtype="int32"), keras.layers.Embedding(2, WIDTH, "he_normal"), keras.layers.Dense(WIDTH)]
+        [
+            keras.Input((), dtype="int32"),
+            keras.layers.Embedding(2, WIDTH, "he_normal"),
+            keras.layers.Dense(WIDTH),
+        ]
     )
-    model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5)), "mse", steps_per_execution=2, jit_compile=jit)
+    model.compile(
+        keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.5)),
+        "mse",
+        steps_per_execution=2,
+        jit_compile=jit,
+    )
     return fit(model, rows, callbacks=list(callbacks))
 
 
@@ -157,7 +197,9 @@ def check_partial_reads(compression, atol, jit=False, **options):
     found = train_on_rows(rows, [Churn()], jit)
     assert_close(found, expected, atol)
     assert np.abs(found[2] - expected[2]).max() > atol / 100, "nothing was compressed"
-    assert max(rows.sizes) == len(range(strategy.extended.group.world.first_replica, BATCH, strategy.num_replicas_in_sync))
+    assert max(rows.sizes) == len(
+        range(strategy.extended.group.world.first_replica, BATCH, strategy.num_replicas_in_sync)
+    )
 
 
 @on_ranks(JOB._replace(devices=2))
@@ -173,8 +215,18 @@ def test_bf16_under_horovod():
 
 def linear_model(optimizer, jit=False):
     """Its gradients do not depend on its weights."""
-    model = keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, use_bias=False, kernel_initializer="zeros")])
-    model.compile(optimizer, lambda y, output: keras.ops.sum(y * output, -1), steps_per_execution=2, jit_compile=jit)
+    model = keras.Sequential(
+        [
+            keras.Input((WIDTH,)),
+            keras.layers.Dense(WIDTH, use_bias=False, kernel_initializer="zeros"),
+        ]
+    )
+    model.compile(
+        optimizer,
+        lambda y, output: keras.ops.sum(y * output, -1),
+        steps_per_execution=2,
+        jit_compile=jit,
+    )
     return model
 
 
@@ -184,7 +236,9 @@ def gradient(step):
 
 
 def residual_of(model):
-    variables = model.distribute_strategy.extended.runner.compression_state.of_model(model).variables
+    variables = model.distribute_strategy.extended.runner.compression_state.of_model(
+        model
+    ).variables
     state = {name.rpartition("/")[2]: each.value.numpy() for name, each in variables.items()}
     if "matrix" in state:
         return state["matrix"] - state["basis"] @ state["sent"].T
@@ -193,7 +247,9 @@ def residual_of(model):
 
 
 def check_conservation(strategy, optimizer, jit=False):
-    """All gradients are applied once, but for the residuals that ranks still have, or had when they were lost or fell behind."""
+    """All gradients are applied once, but for the residuals that ranks still have, or had when they
+    were lost or fell behind.
+    """
     model, churn, step = linear_model(optimizer, jit), Churn(), ReplayableStep._step
 
     def step_and_record(*arguments, **keywords):
@@ -209,18 +265,30 @@ def check_conservation(strategy, optimizer, jit=False):
 
     ReplayableStep._step = step_and_record
     with mock.patch.object(logging.getLogger("tfdist.elastic.residuals"), "warning") as warning:
-        weights, _ = fit(model, X, Y, batch_size=BATCH, callbacks=[churn, tfdist.callbacks.CheckpointAndResume("checkpoints")])
-    assert [call.args[1] for call in warning.call_args_list] == (["1", 0] if strategy.is_chief else [])
+        weights, _ = fit(
+            model,
+            X,
+            Y,
+            batch_size=BATCH,
+            callbacks=[churn, tfdist.callbacks.CheckpointAndResume("checkpoints")],
+        )
+    assert [call.args[1] for call in warning.call_args_list] == (
+        ["1", 0] if strategy.is_chief else []
+    )
     gather = strategy.extended.group.all_gather_stacked
     assert (gather(weights) == weights).all()
     residuals = [*gather(residual_of(model)), np.load("lost.npy"), np.load("behind.npy")]
     assert all(np.abs(each).max() > 1e-3 for each in residuals)
-    np.testing.assert_allclose(sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4)
+    np.testing.assert_allclose(
+        sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4
+    )
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
 def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
-    check_conservation(distribute(most=4, per_host=2, compression="int8"), keras.optimizers.SGD(1.0), jit=True)
+    check_conservation(
+        distribute(most=4, per_host=2, compression="int8"), keras.optimizers.SGD(1.0), jit=True
+    )
 
 
 @on_ranks(JOB)
@@ -230,14 +298,17 @@ def test_power_sgd_keeps_its_residuals_and_shares_its_directions():
 
 @on_ranks(JOB._replace(devices=2))
 def test_dgc_keeps_its_residuals():
-    check_conservation(distribute(), DGC(1.0, momentum=0.0, sparsity=0.9, rampup=(), dense_below=0), jit=True)
+    check_conservation(
+        distribute(), DGC(1.0, momentum=0.0, sparsity=0.9, rampup=(), dense_below=0), jit=True
+    )
 
 
 @on_ranks(JOB)
 def test_local_steps_are_compressed_once_a_second_host_joins():
     strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))
     model = linear_model(keras.optimizers.SGD(1.0))
-    x, y = (np.repeat(each[:1], len(X), 0) for each in (X, Y))  # so that lost local steps change nothing
+    # So that lost local steps change nothing.
+    x, y = (np.repeat(each[:1], len(X), 0) for each in (X, Y))
     weights, _ = fit(model, x, y, batch_size=BATCH, callbacks=[Churn()])
     assert (strategy.extended.group.all_gather_stacked(weights) == weights).all()
     assert residual_of(model).any()

@@ -25,7 +25,9 @@ if keras.__version__ < "3":
 
 
 class Death(keras.callbacks.Callback):
-    """Rank 0 dies in the second epoch; rank 1 at the end of the third, when it has written half a file."""
+    """Rank 0 dies in the second epoch; rank 1 at the end of the third, when it has written half a
+    file.
+    """
 
     def __init__(self, rank):
         super().__init__()
@@ -57,13 +59,23 @@ def test_the_next_rank_writes_what_the_first_did():
         TrainingReport("report"),
     ]
     weights = {}
-    note = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: weights.update({epoch + 1: model.get_weights()}))
+    note = keras.callbacks.LambdaCallback(
+        on_epoch_end=lambda epoch, logs: weights.update({epoch + 1: model.get_weights()})
+    )
     model.fit(x, y, batch_size=16, epochs=4, callbacks=[Death(strategy.rank), note, *files])
     assert strategy.is_chief
     for name in ("log.csv", "own-2.csv", "others.csv"):
-        assert [line.split(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == ["epoch", "0", "1", "2", "3"]
+        assert [line.split(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == [
+            "epoch",
+            "0",
+            "1",
+            "2",
+            "3",
+        ]
     for epoch, expected in weights.items():
-        for mine, theirs in zip(keras.models.load_model(f"{epoch}.keras").get_weights(), expected, strict=True):
+        for mine, theirs in zip(
+            keras.models.load_model(f"{epoch}.keras").get_weights(), expected, strict=True
+        ):
             np.testing.assert_allclose(mine, theirs, atol=1e-6)
     assert any(pathlib.Path("backup").iterdir())
     assert pathlib.Path("report/report.html").exists()
@@ -79,7 +91,9 @@ def wait_for(name):
 
 @on_ranks(Layout(4, 1, "tensorflow", most=4))
 def test_an_evicted_rank_writes_nothing_when_it_wakes():
-    """The first rank stands still until the others are done: before a checkpoint, before the last one, and when a `fit` ends."""
+    """The first rank stands still until the others are done: before a checkpoint, before the last
+    one, and when a `fit` ends.
+    """
     strategy = tfdist.distribute()
     mesh, file = strategy.extended.runner.recovery.members.mesh, pathlib.Path("model.keras")
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
@@ -93,13 +107,25 @@ def test_an_evicted_rank_writes_nothing_when_it_wakes():
             mesh.mark_broken()  # it may have learned that they wait, before they give up
             wait_for("done")
         else:
-            mesh._evict_stragglers([rank])  # as after --drop-slow-s, which on a busy machine could hit another one
+            # As after --drop-slow-s, which on a busy machine could hit another one.
+            mesh._evict_stragglers([rank])
             mesh.mark_broken()
 
     def train():
-        in_epoch = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: epoch and lose(epoch - 1))
-        model.fit(*some_rows(16), epochs=3, verbose=0, callbacks=[in_epoch, keras.callbacks.ModelCheckpoint(file)])
-        model.fit(*some_rows(16), verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_train_end=lambda logs: lose(2))])
+        in_epoch = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda epoch, logs: epoch and lose(epoch - 1)
+        )
+        model.fit(
+            *some_rows(16),
+            epochs=3,
+            verbose=0,
+            callbacks=[in_epoch, keras.callbacks.ModelCheckpoint(file)],
+        )
+        model.fit(
+            *some_rows(16),
+            verbose=0,
+            callbacks=[keras.callbacks.LambdaCallback(on_train_end=lambda logs: lose(2))],
+        )
 
     if mesh.rank < 3:
         with pytest.raises(SystemExit, match=str(LEFT_OUT)):
@@ -120,7 +146,9 @@ def train_shortly(callbacks=()):
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
     x = np.random.default_rng(0).normal(size=(32, 4))
-    return model.fit(x, np.ones(32), batch_size=8, epochs=3, verbose=0, callbacks=list(callbacks)).history["loss"]
+    return model.fit(
+        x, np.ones(32), batch_size=8, epochs=3, verbose=0, callbacks=list(callbacks)
+    ).history["loss"]
 
 
 SCRIPT = """
@@ -137,16 +165,39 @@ train_shortly([CheckpointAndResume("saved"), keras.callbacks.CSVLogger("log.csv"
 """
 
 
-@pytest.mark.parametrize(("dies_at", "place"), [("6", "epoch 2 of 3, after step 2"), ("4", "epoch 2 of 3, from")])
+@pytest.mark.parametrize(
+    ("dies_at", "place"), [("6", "epoch 2 of 3, after step 2"), ("4", "epoch 2 of 3, from")]
+)
 def test_too_few_ranks_stop_and_resume_later(dies_at, place, tmp_path):
     (tmp_path / "train.py").write_text(forked(SCRIPT))
-    start = [sys.executable, "-m", "tfdist.cli.workers", "-np", "2", "--min-np", "2", sys.executable, "train.py"]
-    first = subprocess.run(start, env=launch_environ(tmp_path) | {"dies_at": dies_at}, cwd=tmp_path, capture_output=True, text=True)
+    start = [
+        sys.executable,
+        "-m",
+        "tfdist.cli.workers",
+        "-np",
+        "2",
+        "--min-np",
+        "2",
+        sys.executable,
+        "train.py",
+    ]
+    first = subprocess.run(
+        start,
+        env=launch_environ(tmp_path) | {"dies_at": dies_at},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+    )
     assert first.returncode == TOO_FEW, first.stderr
     assert "since 1 ranks are left, fewer than --min-np 2. Restart the script" in first.stderr
-    second = subprocess.run(start, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True)
+    second = subprocess.run(
+        start, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True
+    )
     assert second.returncode == 0, second.stderr
     assert f" in {place}" in second.stderr
     # The first part of its losses was counted by the one rank that was left.
-    found = {int(epoch): float(loss) for epoch, loss in re.findall(r"^(\d),([\d.]+)", (tmp_path / "log.csv").read_text(), re.M)}
+    found = {
+        int(epoch): float(loss)
+        for epoch, loss in re.findall(r"^(\d),([\d.]+)", (tmp_path / "log.csv").read_text(), re.M)
+    }
     assert found == pytest.approx(dict(enumerate(once("shortly", train_shortly))), rel=1e-5)

@@ -22,7 +22,14 @@ from tfdist.data import rampable
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
-PLACES = {0: (2, "forward"), 5: (4, "sending"), 3: (6, "update"), 1: (8, "metric"), 4: (9, "callback"), 6: (12, "evaluate")}
+PLACES = {
+    0: (2, "forward"),
+    5: (4, "sending"),
+    3: (6, "update"),
+    1: (8, "metric"),
+    4: (9, "callback"),
+    6: (12, "evaluate"),
+}
 """Which rank dies in which step, and where in it; rank 2 is left."""
 STEPS, EPOCHS = 6, 3
 
@@ -88,11 +95,24 @@ def train(death=None):
 
     keras.utils.set_random_seed(0)
     x, y = some_rows(STEPS * 42)
-    model = keras.Sequential([keras.Input((8,)), Layer(16, activation="tanh"), keras.layers.Dense(1, activation="sigmoid")])
+    model = keras.Sequential(
+        [
+            keras.Input((8,)),
+            Layer(16, activation="tanh"),
+            keras.layers.Dense(1, activation="sigmoid"),
+        ]
+    )
     model.compile(Optimizer(0.01), "binary_crossentropy", metrics=["accuracy", Metric()])
     callbacks = [Rates(), *([death] if death else [])]
     history = model.fit(
-        x, y, batch_size=42, epochs=EPOCHS, shuffle=False, validation_data=(x[:50], y[:50]), verbose=0, callbacks=callbacks
+        x,
+        y,
+        batch_size=42,
+        epochs=EPOCHS,
+        shuffle=False,
+        validation_data=(x[:50], y[:50]),
+        verbose=0,
+        callbacks=callbacks,
     )
     return [*model.get_weights(), *(np.array(values) for values in history.history.values())]
 
@@ -118,7 +138,10 @@ def test_the_remaining_ranks_match_one_process():
 
 @on_ranks(Layout(3, 1, "tensorflow", most=3))
 def test_a_rank_that_finishes_first_does_not_count_as_lost():
-    """Rank 0 sends its last message when a rank has ended that does not wait for it; the third had gone on alone."""
+    """Rank 0 sends its last message when a rank has ended that does not wait for it.
+
+    The third had gone on alone.
+    """
     strategy = tfdist.distribute()
     pids = strategy.extended.group.all_gather_stacked(np.array([os.getpid()])).ravel().tolist()
     x, y = some_rows(12)
@@ -159,7 +182,9 @@ def train_long(callbacks=(), epochs=24):
     """The same data, shuffled, in short epochs, during which others have time to join."""
     keras.utils.set_random_seed(1)
     x, y = some_rows(90)
-    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)])
+    model = keras.Sequential(
+        [keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)]
+    )
     model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "mse", metrics=["mae"])
     history = model.fit(
         x,
@@ -180,9 +205,15 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
     strategy = tfdist.distribute()
     own_file = pathlib.Path(f"{os.getpid()}.keras")
     own_log = own_file.with_suffix(".csv")
-    found = train_long([Slow(), keras.callbacks.ModelCheckpoint(own_file), keras.callbacks.CSVLogger(own_log)])
+    found = train_long(
+        [Slow(), keras.callbacks.ModelCheckpoint(own_file), keras.callbacks.CSVLogger(own_log)]
+    )
     assert own_log.read_text().splitlines()[-1].startswith("23,")
-    assert strategy.extended.group.all_gather_stacked(np.array([own_file.exists()])).tolist() == [[1], [1], [1]]
+    assert strategy.extended.group.all_gather_stacked(np.array([own_file.exists()])).tolist() == [
+        [1],
+        [1],
+        [1],
+    ]
     assert not strategy.extended.group.has_constants
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
@@ -207,19 +238,33 @@ class Batches(keras.utils.PyDataset):
 
 
 def train_twice(kind, callbacks=()):
-    """Each time a dataset is read it is reshuffled, and the script draws between two calls; others join the last but one."""
+    """Each time a dataset is read it is reshuffled, and the script draws between two calls; others
+    join the last but one.
+    """
     keras.utils.set_random_seed(3)
     x, y = some_rows(64)
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=5).batch(16)
-    others, samples = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16), Batches(x, y)
-    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)])
+    others, samples = (
+        tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16),
+        Batches(x, y),
+    )
+    model = keras.Sequential(
+        [keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)]
+    )
     model.compile(keras.optimizers.SGD(0.05), "mse")
     model.fit(data, epochs=2, shuffle=False, validation_data=others, verbose=0)
     model.fit(samples, epochs=3, initial_epoch=1, shuffle=False, verbose=0)
     order = np.random.permutation(64)
     model.fit(x[order], y[order], batch_size=16, shuffle=False, verbose=0)
     joined, validated = (data, data) if kind == "shares a shuffle" else (samples, others)
-    model.fit(joined, epochs=20, shuffle=False, validation_data=validated, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        joined,
+        epochs=20,
+        shuffle=False,
+        validation_data=validated,
+        verbose=0,
+        callbacks=list(callbacks),
+    )
     model.fit(samples, shuffle=False, validation_data=data, verbose=0)
     return model.get_weights()
 
@@ -230,7 +275,13 @@ def check_later_fit(kind):
     has_begun = pathlib.Path("has_begun")
     while JOINING in os.environ and not has_begun.exists():
         time.sleep(0.1)  # or it might join an earlier one
-    found = train_twice(kind, [Slow(most=2), keras.callbacks.LambdaCallback(on_train_begin=lambda logs: has_begun.touch())])
+    found = train_twice(
+        kind,
+        [
+            Slow(most=2),
+            keras.callbacks.LambdaCallback(on_train_begin=lambda logs: has_begun.touch()),
+        ],
+    )
     assert strategy.size == 2
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
@@ -266,7 +317,14 @@ def test_a_worker_with_other_settings_cannot_join():
         time.sleep(0.05)
         model.stop_training = refused.exists()
 
-    model.fit(x, y, batch_size=16, epochs=2000, verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_epoch_end=wait)])
+    model.fit(
+        x,
+        y,
+        batch_size=16,
+        epochs=2000,
+        verbose=0,
+        callbacks=[keras.callbacks.LambdaCallback(on_epoch_end=wait)],
+    )
     assert refused.exists()
 
 
@@ -279,12 +337,18 @@ def test_the_batch_grows_with_the_ranks():
     data = rampable(tf.data.Dataset.from_tensor_slices((x, y)), 16)
     ramp, scaling = BatchSizeRamp("ranks"), LearningRateScaling(base_batch_size=16)
     rates = []
-    note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: rates.append(float(model.optimizer.learning_rate)))
-    history = model.fit(data, epochs=20, shuffle=False, verbose=0, callbacks=[ramp, scaling, Slow(), note]).history
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: rates.append(float(model.optimizer.learning_rate))
+    )
+    history = model.fit(
+        data, epochs=20, shuffle=False, verbose=0, callbacks=[ramp, scaling, Slow(), note]
+    ).history
     assert strategy.size == 3
     assert history["batch_size"][-1] == 24
     assert rates[-1] == pytest.approx(0.015)
-    weights = strategy.extended.group.all_gather_stacked(np.concatenate([w.ravel() for w in model.get_weights()]))
+    weights = strategy.extended.group.all_gather_stacked(
+        np.concatenate([w.ravel() for w in model.get_weights()])
+    )
     np.testing.assert_array_equal(weights, weights[[0, 0, 0]])
 
 
@@ -294,11 +358,17 @@ def train_on_whole_batches(callbacks=()):
     x, y = some_rows(64)
 
     def spread(y_true, y_pred):
-        return keras.ops.mean(keras.ops.square(y_true - y_pred)) + keras.ops.square(keras.ops.mean(y_pred) - keras.ops.mean(y_true))
+        return keras.ops.mean(keras.ops.square(y_true - y_pred)) + keras.ops.square(
+            keras.ops.mean(y_pred) - keras.ops.mean(y_true)
+        )
 
-    model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)])
+    model = keras.Sequential(
+        [keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)]
+    )
     model.compile(keras.optimizers.SGD(0.05), spread)
-    history = model.fit(x, y, batch_size=16, epochs=3, shuffle=False, verbose=0, callbacks=list(callbacks))
+    history = model.fit(
+        x, y, batch_size=16, epochs=3, shuffle=False, verbose=0, callbacks=list(callbacks)
+    )
     return [*model.get_weights(), np.array(history.history["loss"])]
 
 

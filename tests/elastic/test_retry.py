@@ -78,7 +78,9 @@ def run(count, work, joining=0, job=lambda control, rank: StaticJob()):
 
     def start(rank):
         is_joining = rank >= count
-        with contextlib.closing(ElasticMesh(rank, addresses[: max(count, rank + 1)], 10.0, is_joining=is_joining)) as mesh:
+        with contextlib.closing(
+            ElasticMesh(rank, addresses[: max(count, rank + 1)], 10.0, is_joining=is_joining)
+        ) as mesh:
             backend = create_elastic_backend(mesh)
             retrier = Retrier(backend.control, backend.members, job(backend.control, rank))
             result = work(rank, mesh, backend.control, retrier)
@@ -92,7 +94,9 @@ def run(count, work, joining=0, job=lambda control, rank: StaticJob()):
 
 
 def test_a_rank_that_is_behind_receives_the_committed_result():
-    """Rank 1 does not finish the second step; on the others, something has changed since, as callbacks do on all ranks."""
+    """Rank 1 does not finish the second step; on the others, something has changed since, as
+    callbacks do on all ranks.
+    """
 
     def work(rank, mesh, control, retrier):
         values, results = [0], []

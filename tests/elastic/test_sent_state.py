@@ -1,4 +1,6 @@
-"""Tensors reach other ranks; callback state that cannot is refused by name, and the job continues."""
+"""Tensors reach other ranks; callback state that cannot is refused by name, and the job
+continues.
+"""
 
 import fractions
 import logging
@@ -23,8 +25,20 @@ if keras.__version__ < "3":
 
 
 def test_tensors_keep_their_types_and_contents():
-    dense = [tf.constant(1.5, tf.bfloat16), tf.constant("a"), tf.constant([b"a\0", b""]), tf.zeros([0, 2]), tf.constant(True)]
-    values = [*dense, tf.ragged.constant([[[1], []], []]), tf.RaggedTensor.from_tensor([[1]]), tf.sparse.eye(2), tf.Variable(2.0)]
+    dense = [
+        tf.constant(1.5, tf.bfloat16),
+        tf.constant("a"),
+        tf.constant([b"a\0", b""]),
+        tf.zeros([0, 2]),
+        tf.constant(True),
+    ]
+    values = [
+        *dense,
+        tf.ragged.constant([[[1], []], []]),
+        tf.RaggedTensor.from_tensor([[1]]),
+        tf.sparse.eye(2),
+        tf.Variable(2.0),
+    ]
     assert repr(loads(dumps(values, TENSOR_CODECS), TENSOR_CODECS)) == repr(values)
     module = tf.Module()
     module.tracked = {"a": [1, (2, [])]}
@@ -51,8 +65,17 @@ def test_state_that_cannot_be_sent_is_refused_by_name():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
     # The harness expects a lost rank to die of SIGKILL.
-    killed = mock.patch.object(os, "_exit", lambda code: signal.raise_signal({STATE_REFUSED: signal.SIGKILL}[code]))
+    killed = mock.patch.object(
+        os, "_exit", lambda code: signal.raise_signal({STATE_REFUSED: signal.SIGKILL}[code])
+    )
     with killed, mock.patch.object(logging.getLogger("tfdist.elastic.recovery"), "error") as error:
-        history = model.fit(np.ones((8, 2)), np.ones((8, 1)), batch_size=4, epochs=1000, verbose=0, callbacks=[Exact()])
+        history = model.fit(
+            np.ones((8, 2)),
+            np.ones((8, 1)),
+            batch_size=4,
+            epochs=1000,
+            verbose=0,
+            callbacks=[Exact()],
+        )
     assert all(name in error.call_args.args[1] for name in ("Exact", "fractions.Fraction"))
     assert (strategy.size, int(model.optimizer.iterations)) == (1, 2 * len(history.epoch))

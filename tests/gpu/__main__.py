@@ -23,7 +23,10 @@ def real_gpus() -> list[str]:
     program = "import tensorflow as tf; print(len(tf.config.list_physical_devices('GPU')))"
     count = int(subprocess.check_output([sys.executable, "-c", program]))
     if count == 0:
-        sys.exit("This machine has GPUs, but TensorFlow finds none. `python docker/check_cuda.py` names a missing library.")
+        sys.exit(
+            "This machine has GPUs, but TensorFlow finds none. `python docker/check_cuda.py` "
+            "names a missing library."
+        )
     if "CUDA_VISIBLE_DEVICES" in os.environ:
         return os.environ["CUDA_VISIBLE_DEVICES"].split(",")[:count]
     return [str(index) for index in range(count)]
@@ -32,16 +35,26 @@ def real_gpus() -> list[str]:
 def main() -> None:
     gpus = real_gpus()
     if gpus:
-        print(f"Testing on {len(gpus)} real GPUs. Tests that need more, or the emulator, are skipped.", flush=True)
+        print(
+            f"Testing on {len(gpus)} real GPUs. Tests that need more, or the emulator, are "
+            "skipped.",
+            flush=True,
+        )
         os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # the references are float32 on CPUs
         os.environ["TF_FORCE_GPU_ALLOW_GROWTH"] = "true"  # tests run side by side
     else:
-        print(f"No GPU found: testing on {EMULATED_GPUS} EMULATED GPUs, which shows correctness, not speed.", flush=True)
+        print(
+            f"No GPU found: testing on {EMULATED_GPUS} EMULATED GPUs, which shows correctness, "
+            "not speed.",
+            flush=True,
+        )
         gpus = [str(index) for index in range(EMULATED_GPUS)]
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
         os.environ.update(environment(), MOCKGPU_DEVICES=str(EMULATED_GPUS))
     os.environ[GPUS] = ",".join(gpus)
-    os.execv(sys.executable, [sys.executable, "-m", "pytest", "-o", "testpaths=tests/gpu", *sys.argv[1:]])
+    os.execv(
+        sys.executable, [sys.executable, "-m", "pytest", "-o", "testpaths=tests/gpu", *sys.argv[1:]]
+    )
 
 
 if __name__ == "__main__":

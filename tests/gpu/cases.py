@@ -1,7 +1,7 @@
 """The trainings that run on GPUs, one for each feature or group of features.
 
-This module does not import tfdist, so that a reference can run without it. A field that needs tfdist takes the package as its
-argument, which is None in a plain Keras reference.
+This module does not import tfdist, so that a reference can run without it. A field that needs
+tfdist takes the package as its argument, which is None in a plain Keras reference.
 """
 
 import dataclasses
@@ -18,7 +18,10 @@ class Reference(enum.Enum):
 
     KERAS = "one process that never imported tfdist"
     ONE_DEVICE = "one process without a strategy, for tfdist's own optimizers and callbacks"
-    SAME_LAYOUT = "as many ranks and devices, through host memory, for methods that differ from one process by design"
+    SAME_LAYOUT = (
+        "as many ranks and devices, through host memory, for methods that differ from one "
+        "process by design"
+    )
 
 
 def momentum_sgd(tfdist=None):
@@ -39,7 +42,8 @@ class Case:
         step: "keras", "custom" for a `train_step`, or "loop" for a training loop.
         pipeline: The arguments of `PipelineModel`.
         layouts: As "processes x GPUs"; those in which the feature does something.
-        on_two_hosts: Whether the ranks claim to be on two hosts, since only traffic between hosts is compressed.
+        on_two_hosts: Whether the ranks claim to be on two hosts, since only traffic between hosts
+            is compressed.
         tolerance: Of the relative error of each result.
         uses_host: Whether docs/gpus.md says that tensors of this feature pass through host memory.
         compiles: Whether plain Keras can compile the model.
@@ -64,7 +68,9 @@ class Case:
 
     @property
     def last_batch(self):
-        """One sample, so that other replicas have none; but pipelines refuse a batch that is too small for their microbatches."""
+        """One sample, so that other replicas have none; but pipelines refuse a batch that is too
+        small for their microbatches.
+        """
         if self.pipeline and self.pipeline.keys() & {"microbatches", "async_microbatches"}:
             return 4
         return 1
@@ -117,7 +123,9 @@ def dgc(**arguments):
 
 
 def growing_loss_scale(tfdist):
-    return keras.optimizers.LossScaleOptimizer(momentum_sgd(), initial_scale=2.0**10, dynamic_growth_steps=2)
+    return keras.optimizers.LossScaleOptimizer(
+        momentum_sgd(), initial_scale=2.0**10, dynamic_growth_steps=2
+    )
 
 
 def large_batch_callbacks(tfdist):
@@ -144,22 +152,28 @@ def monitoring_callbacks(tfdist):
 
 def blend(tfdist):
     optimizers = tfdist.optimizers
-    return optimizers.GlobalClip(optimizers.Blend(optimizers.RMSpropToSGD(0.05), momentum_sgd()), global_clipnorm=0.1)
+    return optimizers.GlobalClip(
+        optimizers.Blend(optimizers.RMSpropToSGD(0.05), momentum_sgd()), global_clipnorm=0.1
+    )
 
 
 def between_hosts(strategy, layouts=("2x1", "2x2"), **fields):
     """A method that saves traffic between hosts, and thereby differs from one process."""
-    return Case(strategy, layouts=layouts, on_two_hosts=True, reference=Reference.SAME_LAYOUT, **fields)
+    return Case(
+        strategy, layouts=layouts, on_two_hosts=True, reference=Reference.SAME_LAYOUT, **fields
+    )
 
 
 GPIPE = {"schedule": "gpipe", "microbatches": 2}
 
-# A lossy format turns a difference in the last bit into one of its own precision, so these cases have a wider tolerance.
+# A lossy format turns a difference in the last bit into one of its own precision, so these cases
+# have a wider tolerance.
 CASES = {
     # Models and steps
     "plain": Case(evaluates=True),
     "adamw": Case(
-        options(fusion_bytes=0), lambda tfdist: keras.optimizers.AdamW(global_clipnorm=0.1, use_ema=True, ema_momentum=0.5)
+        options(fusion_bytes=0),
+        lambda tfdist: keras.optimizers.AdamW(global_clipnorm=0.1, use_ema=True, ema_momentum=0.5),
     ),
     "embeddings": Case(optimizer=adam, first_layers=embeddings, has_tokens=True),
     "convolutions": Case(first_layers=convolutions),
@@ -172,7 +186,12 @@ CASES = {
     "float16": Case(optimizer=growing_loss_scale, policy="mixed_float16", tolerance=5e-3),
     "bfloat16": Case(policy="mixed_bfloat16", tolerance=4e-2),
     # Optimizers and callbacks
-    "hierarchical_lars": Case(options(algorithm="hierarchical"), lars, large_batch_callbacks, reference=Reference.ONE_DEVICE),
+    "hierarchical_lars": Case(
+        options(algorithm="hierarchical"),
+        lars,
+        large_batch_callbacks,
+        reference=Reference.ONE_DEVICE,
+    ),
     "accumulation": Case(
         optimizer=lambda tfdist: tfdist.optimizers.GradientAccumulation(adam(), 2),
         callbacks=lambda tfdist: [tfdist.callbacks.BatchSizeRamp({1: 2}, mode="accumulate")],
@@ -180,22 +199,31 @@ CASES = {
     ),
     "blend": Case(
         optimizer=blend,
-        callbacks=lambda tfdist: [tfdist.callbacks.OptimizerHandover(center_epoch=1, period_epochs=1)],
+        callbacks=lambda tfdist: [
+            tfdist.callbacks.OptimizerHandover(center_epoch=1, period_epochs=1)
+        ],
         reference=Reference.ONE_DEVICE,
     ),
     "monitoring": Case(callbacks=monitoring_callbacks, reference=Reference.SAME_LAYOUT),
     "kfac": Case(
-        optimizer=lambda tfdist: tfdist.optimizers.KFAC(0.05, damping=0.3, factor_update_steps=1, inverse_update_steps=2),
+        optimizer=lambda tfdist: tfdist.optimizers.KFAC(
+            0.05, damping=0.3, factor_update_steps=1, inverse_update_steps=2
+        ),
         reference=Reference.ONE_DEVICE,
         uses_host=True,
     ),
     "dgc": Case(optimizer=dgc(rampup=(0.75,), rampup_steps=2), reference=Reference.SAME_LAYOUT),
     "dgc_lars": between_hosts(
-        options(), ("2x1",), optimizer=dgc(rampup=(), flush_momentum=True, trust_coefficient=0.1, values="float16"), tolerance=1e-3
+        options(),
+        ("2x1",),
+        optimizer=dgc(rampup=(), flush_momentum=True, trust_coefficient=0.1, values="float16"),
+        tolerance=1e-3,
     ),
     # Communication
     "ring": Case(options(algorithm="ring"), layouts=("2x1", "2x2"), uses_host=True),
-    "hierarchical_hosts": Case(options(algorithm="hierarchical"), layouts=("4x1",), on_two_hosts=True),
+    "hierarchical_hosts": Case(
+        options(algorithm="hierarchical"), layouts=("4x1",), on_two_hosts=True
+    ),
     "fp16": between_hosts(options(compression="fp16"), tolerance=1e-3),
     "bf16": between_hosts(options(compression="bf16"), tolerance=1e-3),
     "int8": between_hosts(options(compression="int8"), tolerance=1e-2),
@@ -203,36 +231,66 @@ CASES = {
     # Sharding
     "shard_optimizer": Case(options(shard_optimizer=True), adam, layouts=("2x1", "2x2")),
     "shard_weights": Case(
-        options(shard_weights=True, fusion_bytes=0), adam, first_layers=embeddings, has_tokens=True, layouts=("2x1",)
+        options(shard_weights=True, fusion_bytes=0),
+        adam,
+        first_layers=embeddings,
+        has_tokens=True,
+        layouts=("2x1",),
     ),
-    "shard_optimizer_int8": between_hosts(options(shard_optimizer=True, compression="int8"), ("2x1",), tolerance=1e-2),
+    "shard_optimizer_int8": between_hosts(
+        options(shard_optimizer=True, compression="int8"), ("2x1",), tolerance=1e-2
+    ),
     "shard_weights_int8": between_hosts(
-        options(shard_weights=True, compression="int8", fusion_bytes=2**16), ("2x1",), evaluates=True, tolerance=1e-2
+        options(shard_weights=True, compression="int8", fusion_bytes=2**16),
+        ("2x1",),
+        evaluates=True,
+        tolerance=1e-2,
     ),
     # Sync policies
     "local_sgd": between_hosts(lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)}),
     "diloco": between_hosts(lambda tfdist: {"sync": tfdist.sync.DiLoCo(2)}),
     "fragments_int8": between_hosts(
-        lambda tfdist: {"sync": tfdist.sync.LocalSGD(4, fragments=2), "compression": "int8"}, tolerance=1e-2, uses_host=True
+        lambda tfdist: {"sync": tfdist.sync.LocalSGD(4, fragments=2), "compression": "int8"},
+        tolerance=1e-2,
+        uses_host=True,
     ),
-    "bounded_staleness": between_hosts(lambda tfdist: {"sync": tfdist.sync.BoundedStaleness(1)}, uses_host=True),
-    "federated": between_hosts(lambda tfdist: {"sync": tfdist.sync.FederatedAveraging(proximal=0.5)}, ("1x2", "2x1", "2x2")),
+    "bounded_staleness": between_hosts(
+        lambda tfdist: {"sync": tfdist.sync.BoundedStaleness(1)}, uses_host=True
+    ),
+    "federated": between_hosts(
+        lambda tfdist: {"sync": tfdist.sync.FederatedAveraging(proximal=0.5)}, ("1x2", "2x1", "2x2")
+    ),
     "local_sgd_sharded": between_hosts(
-        lambda tfdist: {"sync": tfdist.sync.LocalSGD(2, scope="hosts"), "shard_optimizer": "hosts"}, ("4x1",)
+        lambda tfdist: {"sync": tfdist.sync.LocalSGD(2, scope="hosts"), "shard_optimizer": "hosts"},
+        ("4x1",),
     ),
     # Pipelines
     "gpipe": Case(options(pipelined=True), pipeline=GPIPE, layouts=("1x2", "2x2"), evaluates=True),
     "spectrain": Case(
-        options(pipelined=True), pipeline={"async_microbatches": 2}, layouts=("1x2", "2x2"), reference=Reference.SAME_LAYOUT
+        options(pipelined=True),
+        pipeline={"async_microbatches": 2},
+        layouts=("1x2", "2x2"),
+        reference=Reference.SAME_LAYOUT,
     ),
     "1f1b_over_ranks": Case(
-        options(pipelined=2), pipeline={"schedule": "1f1b", "microbatches": 2}, layouts=("2x1",), uses_host=True
+        options(pipelined=2),
+        pipeline={"schedule": "1f1b", "microbatches": 2},
+        layouts=("2x1",),
+        uses_host=True,
     ),
-    "spectrain_over_ranks": between_hosts(options(pipelined=2), ("2x1",), pipeline={}, uses_host=True),
+    "spectrain_over_ranks": between_hosts(
+        options(pipelined=2), ("2x1",), pipeline={}, uses_host=True
+    ),
     "pipeline_int8": between_hosts(
-        options(pipelined=2, compression="int8", shard_optimizer=True), ("4x1",), pipeline=GPIPE, tolerance=1e-2, uses_host=True
+        options(pipelined=2, compression="int8", shard_optimizer=True),
+        ("4x1",),
+        pipeline=GPIPE,
+        tolerance=1e-2,
+        uses_host=True,
     ),
     "pipeline_local_sgd": between_hosts(
-        lambda tfdist: {"pipelined": True, "sync": tfdist.sync.LocalSGD(2)}, ("2x2",), pipeline=GPIPE
+        lambda tfdist: {"pipelined": True, "sync": tfdist.sync.LocalSGD(2)},
+        ("2x2",),
+        pipeline=GPIPE,
     ),
 }

@@ -1,4 +1,6 @@
-"""These tests are collected only where there are GPUs: under `python -m tests.gpu`, or on the emulator."""
+"""These tests are collected only where there are GPUs: under `python -m tests.gpu`, or on the
+emulator.
+"""
 
 import os
 

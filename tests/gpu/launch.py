@@ -1,4 +1,7 @@
-"""Calls a function of a test module on GPUs or CPUs, and returns what each rank returns. Imports no tfdist."""
+"""Calls a function of a test module on GPUs or CPUs, and returns what each rank returns.
+
+Imports no tfdist.
+"""
 
 import os
 import pathlib
@@ -17,7 +20,9 @@ TIMEOUT_S = 270
 _FOLDER = "TFDIST_TEST_CALL"
 _NO_GPUS = {"CUDA_VISIBLE_DEVICES": "-1"}
 
-needs_emulator = pytest.mark.skipif(not is_active(), reason="needs the emulator's trace or fault injection")
+needs_emulator = pytest.mark.skipif(
+    not is_active(), reason="needs the emulator's trace or fault injection"
+)
 
 
 def visible_gpus(count):
@@ -31,7 +36,9 @@ def visible_gpus(count):
 def on_gpus(layout, function, *arguments, environ=None):
     """All processes see all of the layout's GPUs, which tfdist divides among them."""
     gpus = visible_gpus(max(layout.processes, layout.most) * layout.devices)
-    return _on_ranks(layout, function, arguments, gpus | {"TFDIST_TEST_DEVICES": "1"} | (environ or {}))
+    return _on_ranks(
+        layout, function, arguments, gpus | {"TFDIST_TEST_DEVICES": "1"} | (environ or {})
+    )
 
 
 def on_cpus(layout, function, *arguments, environ=None):
@@ -68,7 +75,8 @@ def _on_ranks(layout, function, arguments, environ):
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
         environ = environ | _write_call(folder, function, arguments) | {"MOCKGPU_TRACE": name}
-        print(run_on_ranks(run_call, layout, TIMEOUT_S, environ))  # pytest shows it if the test fails
+        # Pytest shows it if the test fails.
+        print(run_on_ranks(run_call, layout, TIMEOUT_S, environ))
         return _read_results(folder)
 
 

@@ -22,11 +22,23 @@ if "--one-device" not in sys.argv:
 keras.utils.set_random_seed(0)
 keras.mixed_precision.set_global_policy("mixed_float16")
 digits = np.load(folder / "digits.npz")
-model = keras.Sequential([keras.Input((784,)), keras.layers.Dense(16, "tanh"), keras.layers.Dense(10, "softmax", dtype="float32")])
+model = keras.Sequential(
+    [
+        keras.Input((784,)),
+        keras.layers.Dense(16, "tanh"),
+        keras.layers.Dense(10, "softmax", dtype="float32"),
+    ]
+)
 initial = np.concatenate([weight.ravel() for weight in model.get_weights()])
-model.compile(tfdist.optimizers.LARS(0.1, trust_coefficient=0.3), "sparse_categorical_crossentropy", metrics=["accuracy"])
+model.compile(
+    tfdist.optimizers.LARS(0.1, trust_coefficient=0.3),
+    "sparse_categorical_crossentropy",
+    metrics=["accuracy"],
+)
 warmup = tfdist.callbacks.LearningRateWarmup(epochs=1, start=0.25)
-history = model.fit(digits["x"], digits["y"], batch_size=64, epochs=3, shuffle=False, verbose=0, callbacks=[warmup]).history
+history = model.fit(
+    digits["x"], digits["y"], batch_size=64, epochs=3, shuffle=False, verbose=0, callbacks=[warmup]
+).history
 _, accuracy = model.evaluate(digits["test_x"], digits["test_y"], batch_size=64, verbose=0)
 change = np.concatenate([weight.ravel() for weight in model.get_weights()]) - initial
 np.savez(folder / f"{name}.npz", change=change, loss=history["loss"], accuracy=accuracy, path=path)

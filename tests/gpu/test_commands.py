@@ -1,4 +1,6 @@
-"""The commands that users type: a large-batch recipe on two test hosts with two GPUs each, and `tfdist selftest`."""
+"""The commands that users type: a large-batch recipe on two test hosts with two GPUs each, and
+`tfdist selftest`.
+"""
 
 import json
 import pathlib
@@ -28,21 +30,35 @@ def load(path):
 
 
 def train_on_one_gpu(folder):
-    subprocess.run([*RECIPE, folder, "--one-device"], env=launch_environ(folder) | visible_gpus(1), timeout=TIMEOUT_S, check=True)
+    subprocess.run(
+        [*RECIPE, folder, "--one-device"],
+        env=launch_environ(folder) | visible_gpus(1),
+        timeout=TIMEOUT_S,
+        check=True,
+    )
     return load(folder / "one_device.npz")
 
 
 @needs_emulator  # it gives each test host GPUs of its own
-@pytest.mark.parametrize(("launcher", "processes"), [("tfdist", 4), ("tfdist", 2), ("horovodrun", 4)])
+@pytest.mark.parametrize(
+    ("launcher", "processes"), [("tfdist", 4), ("tfdist", 2), ("horovodrun", 4)]
+)
 def test_the_large_batch_recipe_on_two_hosts_equals_one_gpu(launcher, processes, tmp_path):
     if reason := netlab.why_not():
         pytest.skip(reason)
     (x, y), (test_x, test_y) = load_images()
-    np.savez(tmp_path / "digits.npz", x=x[:640], y=y[:640], test_x=test_x[:256], test_y=test_y[:256])
+    np.savez(
+        tmp_path / "digits.npz", x=x[:640], y=y[:640], test_x=test_x[:256], test_y=test_y[:256]
+    )
     with netlab.Lab(hosts=2) as lab:
         if launcher == "horovodrun":
             skip_unless_installed("horovod")
-            command = ["horovodrun", "--start-timeout", "180", *lab.horovodrun_options(processes // 2)]
+            command = [
+                "horovodrun",
+                "--start-timeout",
+                "180",
+                *lab.horovodrun_options(processes // 2),
+            ]
         else:
             command = ["tfdist", "run", "-np", str(processes), "-H", ",".join(lab.hosts)]
         environ = launch_environ(tmp_path) | lab.environ() | {"MOCKGPU_DEVICES": "2"}
@@ -56,17 +72,30 @@ def test_the_large_batch_recipe_on_two_hosts_equals_one_gpu(launcher, processes,
     assert ("Horovod" in path) == (launcher == "horovodrun")
     assert ranks[0]["accuracy"] > 0.75
     compared = ("change", "loss")
-    assert_close({name: ranks[0][name] for name in compared}, {name: expected[name] for name in compared}, FLOAT16_ROUNDING)
+    assert_close(
+        {name: ranks[0][name] for name in compared},
+        {name: expected[name] for name in compared},
+        FLOAT16_ROUNDING,
+    )
     assert_equal_replicas([rank["change"] for rank in ranks])
 
 
 @pytest.mark.parametrize("processes", [1, 2])
 def test_selftest(processes, tmp_path):
     command = ["tfdist", "selftest", "-np", str(processes)]
-    subprocess.run(command, cwd=tmp_path, env=launch_environ(tmp_path) | visible_gpus(2), timeout=TIMEOUT_S, check=True)
+    subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=launch_environ(tmp_path) | visible_gpus(2),
+        timeout=TIMEOUT_S,
+        check=True,
+    )
     results = json.loads((tmp_path / "tfdist-selftest.json").read_text())["results"]
     assert "NCCL" in results[0]["detail"]
     passed = {result["name"] for result in results if result["status"] == "passed"}
     assert passed >= {"plain", "xla", "mixed-precision", "lars", "dgc"}
     assert ("sharding" in passed) == (processes == 2)
-    assert {result["name"] for result in results if result["status"] == "measured"} >= {"bandwidth", "scaling"}
+    assert {result["name"] for result in results if result["status"] == "measured"} >= {
+        "bandwidth",
+        "scaling",
+    }

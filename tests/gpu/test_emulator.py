@@ -1,4 +1,7 @@
-"""The emulator computes what the CPU does, and refuses what hardware would. Its programs never import tfdist."""
+"""The emulator computes what the CPU does, and refuses what hardware would.
+
+Its programs never import tfdist.
+"""
 
 import importlib.util
 import os
@@ -34,7 +37,14 @@ KERNELS = {
 def run(program, *arguments, launcher=(), status=0, **variables):
     command = [*launcher, sys.executable, "-m", f"tests.gpu.emulator.checks.{program}", *arguments]
     environment = os.environ | {"CUDA_VISIBLE_DEVICES": "0,1"} | variables
-    result = subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, text=True, timeout=280)
+    result = subprocess.run(
+        command,
+        cwd=Path(__file__).parents[2],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=280,
+    )
     assert result.returncode == status, result.stderr
     return result.stderr
 
@@ -47,7 +57,12 @@ def uncompiled(case):
 def trained(tmp_path_factory):
     folder = tmp_path_factory.mktemp("models")
     run("models", folder / "gpu.npz", *KERNELS, MOCKGPU_TRACE=folder)
-    run("models", folder / "cpu.npz", *sorted(set(map(uncompiled, KERNELS))), CUDA_VISIBLE_DEVICES="")
+    run(
+        "models",
+        folder / "cpu.npz",
+        *sorted(set(map(uncompiled, KERNELS))),
+        CUDA_VISIBLE_DEVICES="",
+    )
     return folder
 
 
@@ -55,7 +70,9 @@ def trained(tmp_path_factory):
 def test_keras_trains_as_on_the_cpu(trained, case):
     with np.load(trained / "gpu.npz") as gpu, np.load(trained / "cpu.npz") as cpu:
         tolerance = 4e-3 if "float16" in case else 5e-6
-        np.testing.assert_allclose(gpu[case], cpu[uncompiled(case)], rtol=0, atol=tolerance, equal_nan=False)
+        np.testing.assert_allclose(
+            gpu[case], cpu[uncompiled(case)], rtol=0, atol=tolerance, equal_nan=False
+        )
     (path,) = trained.glob("*.trace")
     current_case = None
     launched = set()
@@ -92,9 +109,25 @@ def test_refuses(function):
     assert message in run("driver", function, status=status)
 
 
-@pytest.mark.skipif(importlib.util.find_spec("horovod") is None, reason="needs tools/horovod_nccl.sh")
+@pytest.mark.skipif(
+    importlib.util.find_spec("horovod") is None, reason="needs tools/horovod_nccl.sh"
+)
 def test_horovod_runs_on_nccl(tmp_path):
-    run("horovod_collectives", launcher=("horovodrun", "--gloo", "-np", "2"), MOCKGPU_TRACE=tmp_path)
+    run(
+        "horovod_collectives", launcher=("horovodrun", "--gloo", "-np", "2"), MOCKGPU_TRACE=tmp_path
+    )
     events = [event for path in tmp_path.glob("*.trace") for event in read_trace(path)]
-    calls = {event.detail.split()[-1].partition(":")[0] for event in events if event.kind in ("nccl", "nccl_p2p")}
-    assert calls == {"AllReduce", "AllGather", "Broadcast", "Reduce", "ReduceScatter", "Send", "Recv"}
+    calls = {
+        event.detail.split()[-1].partition(":")[0]
+        for event in events
+        if event.kind in ("nccl", "nccl_p2p")
+    }
+    assert calls == {
+        "AllReduce",
+        "AllGather",
+        "Broadcast",
+        "Reduce",
+        "ReduceScatter",
+        "Send",
+        "Recv",
+    }

@@ -18,14 +18,25 @@ STEPS = 4
 
 
 def create_counter(jit_compile):
-    """Each step adds 1 to the weight. Without metrics, no second collective follows that of the gradient."""
-    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+    """Each step adds 1 to the weight.
+
+    Without metrics, no second collective follows that of the gradient.
+    """
+    model = keras.Sequential(
+        [keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")]
+    )
     model.compile(keras.optimizers.SGD(1.0), "mae", jit_compile=jit_compile)
     return model
 
 
 def fit(model, callbacks):
-    model.fit(np.ones((4 * STEPS, 1)), np.full((4 * STEPS, 1), 100.0), batch_size=4, verbose=0, callbacks=callbacks)
+    model.fit(
+        np.ones((4 * STEPS, 1)),
+        np.full((4 * STEPS, 1), 100.0),
+        batch_size=4,
+        verbose=0,
+        callbacks=callbacks,
+    )
 
 
 def hang_in_step(step, jit_compile, folder):
@@ -41,7 +52,9 @@ def hang_in_step(step, jit_compile, folder):
         if strategy.rank == strategy.size - 1:
             control.hang_nccl()
 
-    hooks = keras.callbacks.LambdaCallback(on_train_batch_begin=hang, on_train_batch_end=lambda batch, logs: finished.append(batch))
+    hooks = keras.callbacks.LambdaCallback(
+        on_train_batch_begin=hang, on_train_batch_end=lambda batch, logs: finished.append(batch)
+    )
     with pytest.raises(tf.errors.DeadlineExceededError, match=watchdog.TIMEOUT):
         fit(model, [tfdist.callbacks.CheckpointAndResume(folder, every_steps=1, keep=STEPS), hooks])
     assert finished == list(range(step))
@@ -99,7 +112,9 @@ def abort_in_last_step():
     def abort_soon(batch, logs):
         if batch == STEPS - 1:
             control.hang_nccl()
-            threading.Timer(2, context.context().abort_collective_ops, [tf.errors.UNAVAILABLE, "a peer is lost"]).start()
+            threading.Timer(
+                2, context.context().abort_collective_ops, [tf.errors.UNAVAILABLE, "a peer is lost"]
+            ).start()
 
     with pytest.raises(tf.errors.UnavailableError, match="a peer is lost"):
         fit(model, [keras.callbacks.LambdaCallback(on_train_batch_begin=abort_soon)])

@@ -6,12 +6,22 @@ from tests.gpu.cases import CASES, Reference
 from tests.gpu.emulator import control
 from tests.gpu.launch import in_plain_process, on_cpus, on_gpus
 from tests.gpu.tracing import sizes
-from tests.gpu.training import assert_close, assert_equal_replicas, distribute, OUTPUTS, train, train_reference
+from tests.gpu.training import (
+    assert_close,
+    assert_equal_replicas,
+    distribute,
+    OUTPUTS,
+    train,
+    train_reference,
+)
 from tests.harness import Layout
 from tests.references import once
 
 GRADIENT_BYTES = 4 * OUTPUTS
-"""The size of the smallest dense layer's gradient, and of one row of an embedding's. Scalars and indices are smaller."""
+"""The size of the smallest dense layer's gradient, and of one row of an embedding's.
+
+Scalars and indices are smaller.
+"""
 HOROVOD_CASES = (
     "plain",
     "embeddings",
@@ -56,7 +66,9 @@ def reference_values(name, layout=None):
     if CASES[name].reference is not Reference.SAME_LAYOUT:
         return once(name, lambda: in_plain_process(train_alone, name).values)
     layout = layout_of(f"{layout.processes}x{layout.devices}")
-    return once((name, layout), lambda: on_cpus(layout, train_on_rank, name, layout, "graph")[0].values)
+    return once(
+        (name, layout), lambda: on_cpus(layout, train_on_rank, name, layout, "graph")[0].values
+    )
 
 
 def assert_gradients_stay_on_gpus(case, steps):
@@ -66,7 +78,9 @@ def assert_gradients_stay_on_gpus(case, steps):
     print("copies between GPUs:", sorted(set(sizes(events, "p2p"))))
     assert sizes(events, "launch")
     if not case.uses_host:
-        assert max(sizes(events, "d2h"), default=0) < GRADIENT_BYTES, "a gradient was copied to the host"
+        assert max(sizes(events, "d2h"), default=0) < GRADIENT_BYTES, (
+            "a gradient was copied to the host"
+        )
 
 
 @pytest.mark.parametrize(("name", "layout", "mode"), list(combinations()), ids=str)

@@ -12,7 +12,13 @@ from tests.gpu.cases import CASES
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
 from tests.gpu.test_features import layout_of, reference_values
-from tests.gpu.training import assert_close, assert_equal_replicas, distribute, replica_weights, train
+from tests.gpu.training import (
+    assert_close,
+    assert_equal_replicas,
+    distribute,
+    replica_weights,
+    train,
+)
 from tests.rank import this_rank
 
 pytestmark = needs_emulator
@@ -20,7 +26,9 @@ pytestmark = needs_emulator
 
 def train_with_delays(name, layout, mode):
     """Each gradient is a bucket of its own, so that many collectives could overtake each other."""
-    case = dataclasses.replace(CASES[name], strategy=lambda tfdist: CASES[name].strategy(tfdist) | {"fusion_bytes": 0})
+    case = dataclasses.replace(
+        CASES[name], strategy=lambda tfdist: CASES[name].strategy(tfdist) | {"fusion_bytes": 0}
+    )
     tfdist = distribute(case, layout)
     control.set_jitter(2000 * (1 + this_rank()))
     return train(case, tfdist, jit_compile=mode == "xla")
@@ -52,7 +60,11 @@ def train_with_own_rounding(name, layout):
     observer = keras.callbacks.Callback()
     with mock.patch.object(logging.getLogger("tfdist.state.initial_values"), "info") as info:
         result = train(CASES[name], tfdist, callbacks=[observer])
-    return result.replicas, replica_weights(observer.model), [call.args[0] for call in info.call_args_list]
+    return (
+        result.replicas,
+        replica_weights(observer.model),
+        [call.args[0] for call in info.call_args_list],
+    )
 
 
 def test_dense_gradients_keep_replicas_equal_whatever_their_rounding():
@@ -63,7 +75,9 @@ def test_dense_gradients_keep_replicas_equal_whatever_their_rounding():
 
 @pytest.mark.parametrize("layout", [layout_of("1x2"), layout_of("2x1")], ids=str)
 def test_weights_that_drift_apart_are_reported_and_made_equal(layout):
-    """Each replica adds the slices of a sparse gradient to its own optimizer state, by atomic additions."""
+    """Each replica adds the slices of a sparse gradient to its own optimizer state, by atomic
+    additions.
+    """
     results = on_gpus(layout, train_with_own_rounding, "embeddings", layout)
     drifted = [replica for replicas, _, _ in results for replica in replicas]
     assert 0 < np.ptp(drifted, axis=0).max() < 1e-5

@@ -25,11 +25,19 @@ def run_user_code():
     # Python evaluates the argument first, which must not initialize TensorFlow.
     strategy = tfdist.distribute(sync=tfdist.sync.DiLoCo())
     assert "TensorFlow's collectives (NCCL)" in strategy.gradient_path
-    assert tf.config.get_visible_devices("GPU") == [tf.config.list_physical_devices("GPU")[strategy.rank]]
+    assert tf.config.get_visible_devices("GPU") == [
+        tf.config.list_physical_devices("GPU")[strategy.rank]
+    ]
     weights = tf.Variable(tf.ones([8, 8]))
     x = tf.random.normal([8, 8])
-    results = [x @ x, tf.function(tf.matmul)(x, x), tf.function(lambda: weights * 2, jit_compile=True, autograph=False)()]
-    assert all(result.backing_device.endswith("GPU:0") for result in results), [result.backing_device for result in results]
+    results = [
+        x @ x,
+        tf.function(tf.matmul)(x, x),
+        tf.function(lambda: weights * 2, jit_compile=True, autograph=False)(),
+    ]
+    assert all(result.backing_device.endswith("GPU:0") for result in results), [
+        result.backing_device for result in results
+    ]
 
 
 def test_code_outside_of_replicas_runs_on_the_gpu_of_its_rank():
@@ -44,7 +52,10 @@ def choose_gpus():
 
 
 def test_named_gpus_hide_the_others():
-    assert on_gpus(TWO_PROCESSES, choose_gpus) == ["/physical_device:GPU:1", "/physical_device:GPU:0"]
+    assert on_gpus(TWO_PROCESSES, choose_gpus) == [
+        "/physical_device:GPU:1",
+        "/physical_device:GPU:0",
+    ]
 
 
 def share_a_gpu():
@@ -58,7 +69,9 @@ def test_a_shared_gpu_falls_back_to_host_memory():
 
 
 def count_matmuls_before_barrier(jit_compile):
-    """Returns how many matrix products a step has launched while its barrier is held up, and how many in all."""
+    """Returns how many matrix products a step has launched while its barrier is held up, and how
+    many in all.
+    """
     strategy = tfdist.distribute()
     model, _ = create_model(Case(), tfdist, jit_compile)
     x, y = create_data(Case())
@@ -81,7 +94,13 @@ def count_matmuls_before_barrier(jit_compile):
             count()
             strategy._coordinator.barrier = barrier
 
-    model.fit(x[:-1], y[:-1], BATCH, verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_train_batch_begin=begin)])
+    model.fit(
+        x[:-1],
+        y[:-1],
+        BATCH,
+        verbose=0,
+        callbacks=[keras.callbacks.LambdaCallback(on_train_batch_begin=begin)],
+    )
     return np.subtract(counts[1:], counts[0])
 
 
@@ -95,7 +114,10 @@ def test_the_backward_pass_does_not_wait_for_the_barrier(mode):
 def train_through_python():
     def through_python(devices, values, join=local_devices.join_on_devices):
         buckets = join(devices, values)
-        return [tf.reshape(tf.numpy_function(np.copy, [bucket], bucket.dtype), bucket.shape) for bucket in buckets]
+        return [
+            tf.reshape(tf.numpy_function(np.copy, [bucket], bucket.dtype), bucket.shape)
+            for bucket in buckets
+        ]
 
     tfdist.distribute()
     with mock.patch.object(local_devices, "join_on_devices", through_python):

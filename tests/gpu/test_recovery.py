@@ -26,7 +26,10 @@ def signal_before_step(rank, step, number):
 
 def train_until_preempted(name, layout, folder):
     tfdist = distribute(CASES[name], layout)
-    callbacks = [tfdist.callbacks.CheckpointAndResume(folder), signal_before_step(layout.processes - 1, 1, signal.SIGTERM)]
+    callbacks = [
+        tfdist.callbacks.CheckpointAndResume(folder),
+        signal_before_step(layout.processes - 1, 1, signal.SIGTERM),
+    ]
     with pytest.raises(SystemExit, match="75"):
         train(CASES[name], tfdist, jit_compile=True, callbacks=callbacks)
 
@@ -34,11 +37,18 @@ def train_until_preempted(name, layout, folder):
 def resume_and_save(name, layout, folder):
     tfdist = distribute(CASES[name], layout)
     steps = []
-    counter = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: steps.append(batch))
-    result = train(CASES[name], tfdist, callbacks=[tfdist.callbacks.CheckpointAndResume(folder), counter])
+    counter = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: steps.append(batch)
+    )
+    result = train(
+        CASES[name], tfdist, callbacks=[tfdist.callbacks.CheckpointAndResume(folder), counter]
+    )
     assert steps[0] > 0
     counter.model.save("model.keras")
-    for loaded, trained in zip(keras.saving.load_model("model.keras", compile=False).get_weights(), counter.model.get_weights()):
+    for loaded, trained in zip(
+        keras.saving.load_model("model.keras", compile=False).get_weights(),
+        counter.model.get_weights(),
+    ):
         np.testing.assert_array_equal(loaded, trained)
     return result.values
 
@@ -60,7 +70,9 @@ def test_a_preempted_job_resumes_to_the_undisturbed_result(name, before, after, 
 
 def train_and_lose_a_rank(name, layout, communicator, mode):
     options = {"communicator": communicator}
-    case = dataclasses.replace(CASES[name], strategy=lambda tfdist: CASES[name].strategy(tfdist) | options, uses_host=True)
+    case = dataclasses.replace(
+        CASES[name], strategy=lambda tfdist: CASES[name].strategy(tfdist) | options, uses_host=True
+    )
     tfdist = distribute(case, layout)
     killer = signal_before_step(1, 2, signal.SIGKILL)
     values = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer]).values

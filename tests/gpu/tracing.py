@@ -1,4 +1,7 @@
-"""Divides the emulator's trace of this process into training steps. On real GPUs there is no trace, and so there are no steps."""
+"""Divides the emulator's trace of this process into training steps.
+
+On real GPUs there is no trace, and so there are no steps.
+"""
 
 import os
 import pathlib
@@ -29,7 +32,10 @@ def begin_step():
 
 
 def last_epoch():
-    """The events from the start of each step to that of the next. The last step is left out: the epoch's end follows it."""
+    """The events from the start of each step to that of the next.
+
+    The last step is left out: the epoch's end follows it.
+    """
     if not is_traced():
         return []
     steps = []

@@ -24,7 +24,8 @@ class Result(NamedTuple):
 
     Attributes:
         values: Arrays to compare with the reference, by name.
-        replicas: The flat weights of each local replica after the last step, before `fit` could make them equal.
+        replicas: The flat weights of each local replica after the last step, before `fit` could
+            make them equal.
         steps: The emulator's events in each step of the last epoch.
     """
 
@@ -40,8 +41,11 @@ class CustomStep(keras.Sequential):
             errors = tf.square(self(x, training=True) - y)
             mask = tf.cast(y > 0, tf.float32)
             loss = tf.reduce_sum(errors * mask) / tf.reduce_sum(mask) + tf.reduce_mean(errors)
-        self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights))
-        tracker = self.metrics[0]  # Keras reports it at the end of an epoch, whatever the step returns
+        self.optimizer.apply_gradients(
+            zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights)
+        )
+        # Keras reports it at the end of an epoch, whatever the step returns.
+        tracker = self.metrics[0]
         tracker.update_state(loss)
         return {"loss": tracker.result()}
 
@@ -76,7 +80,10 @@ def flatten(arrays):
 
 
 def replica_weights(model):
-    copies = [model.distribute_strategy.experimental_local_results(weight.value) for weight in model.trainable_weights]
+    copies = [
+        model.distribute_strategy.experimental_local_results(weight.value)
+        for weight in model.trainable_weights
+    ]
     return [flatten(copy.numpy() for copy in replica) for replica in zip(*copies)]
 
 
@@ -91,7 +98,10 @@ def create_data(case):
 
 
 def create_model(case, tfdist=None, jit_compile=False):
-    """Returns the compiled model and its flat initial weights. One kernel is just large enough to be compressed."""
+    """Returns the compiled model and its flat initial weights.
+
+    One kernel is just large enough to be compressed.
+    """
     keras.mixed_precision.set_global_policy(case.policy)
     x, _ = create_data(case)
     stack = [
@@ -102,13 +112,20 @@ def create_model(case, tfdist=None, jit_compile=False):
     ]
     model = CustomStep(stack) if case.step == "custom" else keras.Sequential(stack)
     random = np.random.default_rng(1)
-    initial = [random.normal(0, 0.2, weight.shape) if weight.ndim > 1 else weight for weight in model.get_weights()]
+    initial = [
+        random.normal(0, 0.2, weight.shape) if weight.ndim > 1 else weight
+        for weight in model.get_weights()
+    ]
     model.set_weights(initial)
     if case.pipeline is not None and tfdist is not None:
         model = tfdist.pipeline.PipelineModel(model, balance="parameters", **case.pipeline)
     metrics = ["mae"] if case.step == "keras" else None
     model.compile(
-        case.optimizer(tfdist), "mse", metrics=metrics, jit_compile=jit_compile, steps_per_execution=case.steps_per_execution
+        case.optimizer(tfdist),
+        "mse",
+        metrics=metrics,
+        jit_compile=jit_compile,
+        steps_per_execution=case.steps_per_execution,
     )
     return model, flatten(initial)
 
@@ -121,12 +138,16 @@ def run_loop(model, x, y, jit_compile, recorder):
     def step(x, y):
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.square(model(x, training=True) - y)) / (BATCH * OUTPUTS)
-        model.optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights))
+        model.optimizer.apply_gradients(
+            zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights)
+        )
         return loss
 
     losses = []
     recorder.set_model(model)
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((x, y)).batch(BATCH))
+    dataset = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices((x, y)).batch(BATCH)
+    )
     for epoch in range(EPOCHS):
         recorder.on_epoch_begin(epoch)
         for index, batch in enumerate(dataset):
@@ -140,12 +161,18 @@ def train(case, tfdist=None, jit_compile=False, callbacks=()):
     """Trains under the current strategy."""
     x, y = create_data(case)
     model, initial = create_model(case, tfdist, jit_compile)
-    recorder = Recorder(tfdist is not None and case.pipeline is None and "shard_weights" not in case.strategy(tfdist))
+    recorder = Recorder(
+        tfdist is not None
+        and case.pipeline is None
+        and "shard_weights" not in case.strategy(tfdist)
+    )
     if case.step == "loop":
         values = {"loss": run_loop(model, x, y, jit_compile, recorder)}
     else:
         callbacks = [recorder, *case.callbacks(tfdist), *callbacks]
-        history = model.fit(x, y, BATCH, EPOCHS, verbose=0, callbacks=callbacks, shuffle=False).history
+        history = model.fit(
+            x, y, BATCH, EPOCHS, verbose=0, callbacks=callbacks, shuffle=False
+        ).history
         values = {name: history[name][-1] for name in ("loss", "mae") if name in history}
     steps = tracing.last_epoch()
     if case.evaluates:
@@ -166,8 +193,11 @@ def distribute(case, layout):
     if case.on_two_hosts and layout.processes > 1:
         ranks_per_host = layout.processes // 2
         host = this_rank() // ranks_per_host
-        tfdist.comm.backends.control_plane.socket = mock.Mock(gethostname=lambda: f"127.0.0.{1 + host}")
-        if gpus and layout.launcher != "horovod" and not layout.lost:  # else the launcher's local rank decides
+        tfdist.comm.backends.control_plane.socket = mock.Mock(
+            gethostname=lambda: f"127.0.0.{1 + host}"
+        )
+        # Else the launcher's local rank decides.
+        if gpus and layout.launcher != "horovod" and not layout.lost:
             per_host = len(gpus) // 2
             tf.config.set_visible_devices(gpus[host * per_host : (host + 1) * per_host], "GPU")
     strategy = tfdist.distribute(**case.strategy(tfdist))
@@ -189,7 +219,11 @@ def train_reference(case):
 def assert_close(values, expected, tolerance):
     """Compares each array by the norm of its error, relative to its own."""
     assert values.keys() == expected.keys()
-    errors = {name: np.linalg.norm(np.subtract(values[name], expected[name])) / np.linalg.norm(expected[name]) for name in values}
+    errors = {
+        name: np.linalg.norm(np.subtract(values[name], expected[name]))
+        / np.linalg.norm(expected[name])
+        for name in values
+    }
     print(f"largest relative error: {max(errors.values()):.1e}")
     assert all(error <= tolerance for error in errors.values()), errors
 

@@ -4,7 +4,11 @@ import keras
 
 import tfdist
 
-_OPTIONS = {"shard_optimizer": {"shard_optimizer": True}, "shard_weights": {"shard_weights": True}, "gpipe": {"pipelined": 2}}
+_OPTIONS = {
+    "shard_optimizer": {"shard_optimizer": True},
+    "shard_weights": {"shard_weights": True},
+    "gpipe": {"pipelined": 2},
+}
 
 
 def for_one_process(features):
@@ -13,7 +17,10 @@ def for_one_process(features):
 
 
 def distribute(features, **options):
-    return tfdist.distribute(**{key: value for name in features for key, value in _OPTIONS.get(name, {}).items()}, **options)
+    return tfdist.distribute(
+        **{key: value for name in features for key, value in _OPTIONS.get(name, {}).items()},
+        **options,
+    )
 
 
 def fine_tune(build, data, features, epochs, **adam):
@@ -28,13 +35,19 @@ def fine_tune(build, data, features, epochs, **adam):
         if "gpipe" in features:
             model = tfdist.pipeline.PipelineModel(model, schedule="gpipe", microbatches=2)
         model.compile(
-            keras.optimizers.Adam(**adam, gradient_accumulation_steps=2 if "accumulation" in features else None),
+            keras.optimizers.Adam(
+                **adam, gradient_accumulation_steps=2 if "accumulation" in features else None
+            ),
             keras.losses.SparseCategoricalCrossentropy(from_logits=True),
             metrics=None,
             weighted_metrics=[keras.metrics.SparseCategoricalAccuracy("accuracy")],
             jit_compile="xla" in features,
         )
-        callbacks = [tfdist.callbacks.CheckpointAndResume("run", every_epochs=epochs // 2)] if "resumed" in features else []
+        callbacks = (
+            [tfdist.callbacks.CheckpointAndResume("run", every_epochs=epochs // 2)]
+            if "resumed" in features
+            else []
+        )
         fitted = model.fit(data(), epochs=last, callbacks=callbacks, shuffle=False, verbose=0)
         history = {name: history.get(name, []) + values for name, values in fitted.history.items()}
     assert len(history["loss"]) == epochs

@@ -1,4 +1,7 @@
-"""These tests need the extra `hub`. Without it none is collected, and `make test-hub` fails for that."""
+"""These tests need the extra `hub`.
+
+Without it none is collected, and `make test-hub` fails for that.
+"""
 
 import importlib.util
 

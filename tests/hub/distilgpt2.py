@@ -9,11 +9,18 @@ from tests.hub.launch import this_case
 from tests.references import once
 
 PRESET = "hf://distilbert/distilgpt2"
-TEXTS = ["A function returns a value to its caller.", "Every object has a type.", "Loops end.", "Import it."]
+TEXTS = [
+    "A function returns a value to its caller.",
+    "Every object has a type.",
+    "Loops end.",
+    "Import it.",
+]
 
 
 def build():
-    return keras_hub.models.GPT2CausalLM(keras_hub.models.GPT2Backbone.from_preset(PRESET, dropout=0.0))
+    return keras_hub.models.GPT2CausalLM(
+        keras_hub.models.GPT2Backbone.from_preset(PRESET, dropout=0.0)
+    )
 
 
 def tokenize():
@@ -27,12 +34,22 @@ def compare():
     def losses(features):
         """Each epoch is one step on the same batch, so each loss shows the update before it."""
         rate = 1e-3 if "lora" in features else 5e-5
-        return fine_tune(build, lambda: tf.data.Dataset.from_tensors(batch), features, epochs=4, learning_rate=rate)[1]["loss"]
+        return fine_tune(
+            build,
+            lambda: tf.data.Dataset.from_tensors(batch),
+            features,
+            epochs=4,
+            learning_rate=rate,
+        )[1]["loss"]
 
     plain = for_one_process(features)
     expected = once((PRESET, plain), lambda: losses(plain))
     distribute(features)
     ours = losses(features)
-    print(f"largest difference {np.abs(np.subtract(ours, expected)).max():.1e} in the losses {np.round(ours, 4)}", flush=True)
+    print(
+        f"largest difference {np.abs(np.subtract(ours, expected)).max():.1e} in the losses "
+        f"{np.round(ours, 4)}",
+        flush=True,
+    )
     assert expected[-1] < expected[0] - 0.01
     np.testing.assert_allclose(ours, expected, rtol=0, atol=1e-4)

@@ -22,9 +22,13 @@ def classifier():
 
 
 def train(build, data, features):
-    # The bias of the attention keys has a gradient of zero, whose rounding errors a small epsilon would turn into full steps.
+    # The bias of the attention keys has a gradient of zero, whose rounding errors a small epsilon
+    # would turn into full steps.
     model, history = fine_tune(build, data, features, epochs=2, learning_rate=0.01, epsilon=1e-3)
-    results = {**history, "weights": np.concatenate([weight.ravel() for weight in model.get_weights()])}
+    results = {
+        **history,
+        "weights": np.concatenate([weight.ravel() for weight in model.get_weights()]),
+    }
     if build is tiny.causal_lm and set(features) <= {"plain", "shard_weights", "xla"}:
         model.sampler = keras_hub.samplers.GreedySampler()
         results["generated"] = model.generate(tiny.inputs(), stop_token_ids=None)["token_ids"]
@@ -42,14 +46,19 @@ def compare(build, data):
     strategy = distribute(features, **({"fusion_bytes": 0} if "shard_weights" in features else {}))
     model, results = train(build, data, features)
     tolerance = 1e-2 if "bfloat16" in features else 1e-5
-    errors = {name: np.abs(np.subtract(values, expected[name])).max() for name, values in results.items()}
+    errors = {
+        name: np.abs(np.subtract(values, expected[name])).max() for name, values in results.items()
+    }
     assert all(error <= tolerance for error in errors.values()), errors
 
     model.save_to_preset("of_all")
     if strategy.is_chief:
         model.save_to_preset("of_chief")
     group_of(strategy).barrier(lambda: "load the presets")
-    # KerasHub saves a classifier's optimizer but does not load it, and cannot read the name of a mixed policy from a preset.
+    # KerasHub saves a classifier's optimizer but does not load it, and cannot read the name of a
+    # mixed policy from a preset.
     warnings.filterwarnings("ignore", "Skipping variable loading for optimizer")
-    loaded = type(model).from_preset("of_all" if strategy.is_chief else "of_chief", dtype=model.dtype_policy.name)
+    loaded = type(model).from_preset(
+        "of_all" if strategy.is_chief else "of_chief", dtype=model.dtype_policy.name
+    )
     np.testing.assert_allclose(logits(loaded), results["logits"], rtol=0, atol=1e-5)

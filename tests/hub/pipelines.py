@@ -17,15 +17,28 @@ def text_and_lora():
         task.backbone.enable_lora(2)
         model, loss = wrap(task), keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(keras.optimizers.SGD(1.0), loss, weighted_metrics=None, jit_compile=False)
-        history = model.fit(TEXTS, batch_size=4, epochs=2, validation_data=(np.array(TEXTS),), shuffle=False, verbose=0).history
+        history = model.fit(
+            TEXTS,
+            batch_size=4,
+            epochs=2,
+            validation_data=(np.array(TEXTS),),
+            shuffle=False,
+            verbose=0,
+        ).history
         task = task if model is task else model.unpipelined()
         task.sampler, task.jit_compile = keras_hub.samplers.GreedySampler(), False
-        return task.generate("the"), np.concatenate([history["loss"], history["val_loss"], *map(np.ravel, task.get_weights())])
+        return task.generate("the"), np.concatenate(
+            [history["loss"], history["val_loss"], *map(np.ravel, task.get_weights())]
+        )
 
-    found, expected = results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b")), results(lambda task: task)
+    found, expected = (
+        results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b")),
+        results(lambda task: task),
+    )
     assert found[0] == expected[0]
     np.testing.assert_allclose(found[1], expected[1], atol=1e-5)
 
     masked = keras_hub.models.DistilBertMaskedLM(tiny.classifier().backbone)
     pipeline = PipelineModel(masked, ["CPU:0"] * 2, "gpipe", balance="parameters")
-    assert len(pipeline.trainable_weights) == len(masked.trainable_weights)  # the head is still tied
+    # The head is still tied.
+    assert len(pipeline.trainable_weights) == len(masked.trainable_weights)

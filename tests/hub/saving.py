@@ -22,7 +22,10 @@ def save_over_files():
     before = contents()
     for part in (model, model.backbone, model.preprocessor, model.preprocessor.tokenizer):
         # KerasHub has opened the file by then.
-        with mock.patch("json.dumps", side_effect=OSError("full")), pytest.raises(OSError, match="full"):
+        with (
+            mock.patch("json.dumps", side_effect=OSError("full")),
+            pytest.raises(OSError, match="full"),
+        ):
             part.save_to_preset("saved")
         assert contents() == before
     assert keras_hub.tokenizers.Tokenizer.from_preset("saved").vocabulary_size() == len(tiny.TOKENS)

@@ -25,21 +25,30 @@ def tiny_preset():
 
 
 def weights_of(preset):
-    return np.concatenate([weight.ravel() for weight in keras_hub.models.Backbone.from_preset(preset).get_weights()])
+    return np.concatenate(
+        [weight.ravel() for weight in keras_hub.models.Backbone.from_preset(preset).get_weights()]
+    )
 
 
 def example():
     preset, text = tiny_preset(), pathlib.Path(f"text{this_rank()}")
-    text.write_text("the quick brown fox jumps over the lazy dog and then it runs back to the woods to sleep in a den")
+    text.write_text(
+        "the quick brown fox jumps over the lazy dog and then it runs back to the woods to sleep "
+        "in a den"
+    )
 
     def run(out):
         sys.argv[1:] = (
-            f"--preset {preset} --text {text} --lora 2 --steps 3 --batch-size 3 --length 8 --prompt a --out {out}".split()
-        )
+            f"--preset {preset} --text {text} --lora 2 --steps 3 --batch-size 3 --length 8 "
+            f"--prompt a --out {out}"
+        ).split()
         runpy.run_path(str(ROOT / "examples" / "fine_tune_gpt2.py"), run_name="__main__")
         return weights_of(out)
 
-    with mock.patch.object(tfdist, "distribute"), mock.patch.object(keras_hub.models.CausalLM, "generate"):
+    with (
+        mock.patch.object(tfdist, "distribute"),
+        mock.patch.object(keras_hub.models.CausalLM, "generate"),
+    ):
         expected = once("fine_tune_gpt2", lambda: run("plain"))
     np.testing.assert_allclose(run("tuned"), expected, rtol=0, atol=1e-5)
     assert np.abs(expected - weights_of(preset)).max() > 1e-3
@@ -47,6 +56,8 @@ def example():
 
 def guide():
     preset = tiny_preset()
-    (block,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "guides" / "keras_hub.md").read_text(), re.DOTALL)
+    (block,) = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs" / "guides" / "keras_hub.md").read_text(), re.DOTALL
+    )
     exec(block.replace("hf://distilbert/distilgpt2", preset), {})
     assert (weights_of("tuned") != weights_of(preset)).any()

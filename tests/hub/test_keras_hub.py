@@ -4,7 +4,17 @@ from tests.hub.launch import run_case
 
 
 @pytest.mark.parametrize(
-    "case", ["plain", "shard_optimizer", "shard_weights", "gpipe", "resumed", "xla", "bfloat16", "lora-accumulation"]
+    "case",
+    [
+        "plain",
+        "shard_optimizer",
+        "shard_weights",
+        "gpipe",
+        "resumed",
+        "xla",
+        "bfloat16",
+        "lora-accumulation",
+    ],
 )
 def test_causal_lm(case):
     run_case("features.causal_lm", case)

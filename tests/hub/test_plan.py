@@ -20,6 +20,9 @@ def causal_lm():
             model.save(f"{folder}/model.keras")
             layers, remarks = trace_layers(f"{folder}/model.keras", tiny.LENGTH, lora_rank)
         parts = options(layers)[""].step_bytes
-        assert parts.gradients == sum(each.numpy().nbytes for each in model.trainable_weights)  # dense for the tied table too
+        # Dense for the tied table too.
+        assert parts.gradients == sum(each.numpy().nbytes for each in model.trainable_weights)
         assert parts.activations > 0
-        assert ["--lora-rank" in remark for remark in remarks] == ([] if lora_rank else [True]), remarks
+        assert ["--lora-rank" in remark for remark in remarks] == ([] if lora_rank else [True]), (
+            remarks
+        )

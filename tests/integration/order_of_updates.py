@@ -1,8 +1,9 @@
 """Finds reads and updates of a variable that TensorFlow may run in either order.
 
-TensorFlow writes an edge from each read of a variable to the next update. Its optimizer takes away those that longer paths make
-needless, and may take such a path away later. Weights are then read before or after an update as it happens, which changes one run
-in many; the optimized graph shows it in each.
+TensorFlow writes an edge from each read of a variable to the next update. Its optimizer takes away
+those that longer paths make needless, and may take such a path away later. Weights are then read
+before or after an update as it happens, which changes one run in many; the optimized graph shows it
+in each.
 """
 
 import contextlib
@@ -20,7 +21,8 @@ _WRITES = ("Assign", "ResourceApply", "ResourceScatter", "ResourceSparse", "Reso
 
 @contextlib.contextmanager
 def unordered_updates() -> Iterator[list[str]]:
-    """Yields a list that has, in the end, a line for each pair without an order in the functions that were first run in here.
+    """Yields a list that has, in the end, a line for each pair without an order in the functions
+    that were first run in here.
 
     Raises:
         RuntimeError: If none of them updates a variable.
@@ -35,7 +37,9 @@ def unordered_updates() -> Iterator[list[str]]:
 
 
 def unordered(graph: GraphDef) -> list[str]:
-    """A line for each pair of a graph's nodes that use one variable, not both only to read it, and do not wait for each other."""
+    """A line for each pair of a graph's nodes that use one variable, not both only to read it, and
+    do not wait for each other.
+    """
     return _Graph(graph).unordered()
 
 
@@ -46,7 +50,8 @@ class _Graph:
         self._nodes = {node.name: node for node in graph.node}
         self._bits = {name: 1 << number for number, name in enumerate(self._nodes)}
         self._before: dict[str, int] = {}  # the nodes that have run when a node runs, as bits
-        self._sides: dict[str, frozenset[tuple[str, str]]] = {}  # the conditions that a node is in, each with its branch
+        # The conditions that a node is in, each with its branch.
+        self._sides: dict[str, frozenset[tuple[str, str]]] = {}
         for name in self._in_order():
             self._visit(self._nodes[name])
 
@@ -59,23 +64,29 @@ class _Graph:
             f"{variable}: {first.name} and {second.name}"
             for variable, nodes in users.items()
             for first, second in itertools.combinations(nodes, 2)
-            if (first.op.startswith(_WRITES) or second.op.startswith(_WRITES)) and self._may_swap(first.name, second.name)
+            if (first.op.startswith(_WRITES) or second.op.startswith(_WRITES))
+            and self._may_swap(first.name, second.name)
         ]
 
     def _may_swap(self, first: str, second: str) -> bool:
-        ordered = self._before[first] & self._bits[second] or self._before[second] & self._bits[first]
+        ordered = (
+            self._before[first] & self._bits[second] or self._before[second] & self._bits[first]
+        )
         others = {(condition, "" if side else ":1") for condition, side in self._sides[first]}
         return not ordered and not others & self._sides[second]
 
     def _visit(self, node: NodeDef) -> None:
-        inputs = [(_name(edge), edge) for edge in node.input if _name(edge) in self._before]  # not those of a loop's next round
+        # Not those of a loop's next round.
+        inputs = [(_name(edge), edge) for edge in node.input if _name(edge) in self._before]
         bits = [self._before[name] | self._bits[name] for name, _ in inputs]
         sides = [self._sides[name] | self._side(name, edge) for name, edge in inputs]
         if node.op == "Merge":
             # It waits for one of its values only, whatever comes before the others.
             values = [index for index, (_, edge) in enumerate(inputs) if not edge.startswith("^")]
             waits = functools.reduce(operator.and_, [bits[index] for index in values])
-            self._before[node.name] = functools.reduce(operator.or_, [b for i, b in enumerate(bits) if i not in values], waits)
+            self._before[node.name] = functools.reduce(
+                operator.or_, [b for i, b in enumerate(bits) if i not in values], waits
+            )
             self._sides[node.name] = frozenset.intersection(*(sides[index] for index in values))
         else:
             self._before[node.name] = functools.reduce(operator.or_, bits, 0)
@@ -84,7 +95,9 @@ class _Graph:
     def _side(self, name: str, edge: str) -> frozenset[tuple[str, str]]:
         if self._nodes[name].op != "Switch" or edge.startswith("^"):
             return frozenset()
-        return frozenset({(self._source(self._nodes[name].input[1]), ":1" if edge.endswith(":1") else "")})
+        return frozenset(
+            {(self._source(self._nodes[name].input[1]), ":1" if edge.endswith(":1") else "")}
+        )
 
     def _source(self, edge: str) -> str:
         """The node from which a value comes, through those that hand it on."""
@@ -104,7 +117,11 @@ class _Graph:
                     order.append(name)
                 elif name not in seen:
                     seen.add(name)
-                    inputs = [] if self._nodes[name].op == "NextIteration" else map(_name, self._nodes[name].input)
+                    inputs = (
+                        []
+                        if self._nodes[name].op == "NextIteration"
+                        else map(_name, self._nodes[name].input)
+                    )
                     stack += [(name, True), *((each, False) for each in inputs)]
         return order
 

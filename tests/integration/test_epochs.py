@@ -24,13 +24,17 @@ def assert_as_in_one_process(name, run):
         return tf.nest.flatten([run(model), model.get_weights()])
 
     found = results(tfdist.HierarchicalStrategy())
-    for ours, plain in zip(found, once(name, lambda: results(tf.distribute.get_strategy())), strict=True):
+    for ours, plain in zip(
+        found, once(name, lambda: results(tf.distribute.get_strategy())), strict=True
+    ):
         np.testing.assert_allclose(ours, plain, atol=TOLERANCE)
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_single_batches_of_the_size_of_a_shard():
-    """The step of a single batch shards it, and must not be reused for a shard of the same shape, or the other way round."""
+    """The step of a single batch shards it, and must not be reused for a shard of the same shape,
+    or the other way round.
+    """
     x, y = some_data(32)
     batch, options = (x[:8], y[:8], y[:8, 0] + 1), {"batch_size": 16, "verbose": 0}
 
@@ -49,6 +53,11 @@ def test_single_batches_of_the_size_of_a_shard():
 
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 keeps one iterator over arrays")
 def test_shuffled_arrays_take_one_iterator_an_epoch():
-    with mock.patch.object(RankDataset, "__iter__", autospec=True, side_effect=RankDataset.__iter__) as create:
-        assert_as_in_one_process("arrays", lambda model: model.fit(*some_data(), batch_size=16, epochs=3, verbose=0).history)
+    with mock.patch.object(
+        RankDataset, "__iter__", autospec=True, side_effect=RankDataset.__iter__
+    ) as create:
+        assert_as_in_one_process(
+            "arrays",
+            lambda model: model.fit(*some_data(), batch_size=16, epochs=3, verbose=0).history,
+        )
     assert create.call_count == 3

@@ -24,21 +24,30 @@ def fit(callbacks, epochs=4):
     keras.utils.set_random_seed(1)
     model = mlp()
     model.compile(keras.optimizers.Adam(0.01), "mse")
-    return model, model.fit(*some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks)
+    return model, model.fit(
+        *some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_are_written_once():
     strategy, written = tfdist.distribute(), []
     save = keras.Model.save
-    keras.Model.save = lambda self, path, *args, **kwargs: written.append(str(path)) or save(self, path, *args, **kwargs)
-    log, board = keras.callbacks.CSVLogger("log.csv"), keras.callbacks.TensorBoard("board", histogram_freq=1)
+    keras.Model.save = lambda self, path, *args, **kwargs: (
+        written.append(str(path)) or save(self, path, *args, **kwargs)
+    )
+    log, board = (
+        keras.callbacks.CSVLogger("log.csv"),
+        keras.callbacks.TensorBoard("board", histogram_freq=1),
+    )
     checkpoint = keras.callbacks.ModelCheckpoint("model.keras", monitor="loss", save_best_only=True)
     whole, history = fit([[log, board], checkpoint])  # Keras takes lists of lists
     assert checkpoint.best == min(history.history["loss"])
     assert checkpoint.model is whole
     # Whoever does not write it reads the last one all the same.
-    for mine, other in zip(whole.get_weights(), keras.models.load_model("model.keras").get_weights(), strict=True):
+    for mine, other in zip(
+        whole.get_weights(), keras.models.load_model("model.keras").get_weights(), strict=True
+    ):
         np.testing.assert_array_equal(mine, other)
     assert len(written) == (4 if strategy.is_chief or not KERAS_3 else 0)
     assert len(pathlib.Path("log.csv").read_text().splitlines()) == 5
@@ -49,17 +58,29 @@ def test_files_are_written_once():
 
     def backup():
         """On Keras 3 it may be on rank 0 only, as scripts for Horovod have it."""
-        return [keras.callbacks.BackupAndRestore("backup")] if strategy.is_chief or not KERAS_3 else []
+        return (
+            [keras.callbacks.BackupAndRestore("backup")] if strategy.is_chief or not KERAS_3 else []
+        )
 
-    mine = [EachRank(f"log-{strategy.rank}.csv"), keras.callbacks.ModelCheckpoint(f"model-{strategy.rank}.keras")]
-    mine += [keras.callbacks.CSVLogger(f"own-{strategy.rank}.csv"), keras.callbacks.TensorBoard(f"board-{strategy.rank}")]
+    mine = [
+        EachRank(f"log-{strategy.rank}.csv"),
+        keras.callbacks.ModelCheckpoint(f"model-{strategy.rank}.keras"),
+    ]
+    mine += [
+        keras.callbacks.CSVLogger(f"own-{strategy.rank}.csv"),
+        keras.callbacks.TensorBoard(f"board-{strategy.rank}"),
+    ]
     mine += [keras.callbacks.CSVLogger("common.csv", append=True)]
     mine += [keras.callbacks.CSVLogger("last.csv")] if strategy.rank == 1 else []
     with pytest.raises(InterruptedError):
         fit([Crash(), *mine, *backup()])
     assert pathlib.Path(f"log-{strategy.rank}.csv").exists()
     for name in (f"own-{strategy.rank}.csv", "last.csv" if strategy.rank == 1 else "common.csv"):
-        assert [line.partition(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == ["epoch", "0", "1"]
+        assert [line.partition(",")[0] for line in pathlib.Path(name).read_text().splitlines()] == [
+            "epoch",
+            "0",
+            "1",
+        ]
     assert len(list(pathlib.Path(f"board-{strategy.rank}", "train").glob("*.v2"))) == 1
     if KERAS_3:  # Keras 2 lets rank 0 save alone, whatever the path
         assert pathlib.Path(f"model-{strategy.rank}.keras").exists()

@@ -1,4 +1,6 @@
-"""Losses that are more than a mean over samples, and clipping: weights and losses are those of one process."""
+"""Losses that are more than a mean over samples, and clipping: weights and losses are those of one
+process.
+"""
 
 import importlib
 import re
@@ -34,7 +36,9 @@ def dice(y, p):
 
 
 def neighbours(y, p):
-    """A per-sample value that depends on all samples and their order: 0 and 1 are a pair, 2 and 3, and so on."""
+    """A per-sample value that depends on all samples and their order: 0 and 1 are a pair, 2 and 3,
+    and so on.
+    """
     unit = tf.math.l2_normalize(p, 1)
     count = tf.shape(p)[0]
     likeness = 3 * tf.matmul(unit, unit, transpose_b=True) - 1e9 * tf.eye(count)
@@ -80,7 +84,11 @@ if KERAS_3:
         "Dice by class": lambda: (keras.losses.Dice(axis=0), ONE_HOT, None),
         "Circle": lambda: (keras.losses.Circle(gamma=2.0), CLASSES, None),
         "Tversky": lambda: (keras.losses.Tversky(), ONE_HOT, None),
-        "a weighted mean": lambda: (keras.losses.MeanSquaredError(reduction="mean_with_sample_weight"), ONE_HOT, WEIGHTS),
+        "a weighted mean": lambda: (
+            keras.losses.MeanSquaredError(reduction="mean_with_sample_weight"),
+            ONE_HOT,
+            WEIGHTS,
+        ),
     }
 
 OPTIMIZERS = {
@@ -89,25 +97,38 @@ OPTIMIZERS = {
 }
 if KERAS_3:
     OPTIMIZERS |= {
-        "clipnorm, accumulated": lambda: keras.optimizers.SGD(0.1, clipnorm=0.05, gradient_accumulation_steps=2),
-        "clipnorm, loss scaled": lambda: keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.1, clipnorm=0.05)),
+        "clipnorm, accumulated": lambda: keras.optimizers.SGD(
+            0.1, clipnorm=0.05, gradient_accumulation_steps=2
+        ),
+        "clipnorm, loss scaled": lambda: keras.optimizers.LossScaleOptimizer(
+            keras.optimizers.SGD(0.1, clipnorm=0.05)
+        ),
     }
 else:
     OPTIMIZERS |= {
         "clipnorm": lambda: keras.optimizers.SGD(0.1, momentum=0.9, clipnorm=0.05),
         "clipnorm, legacy": lambda: keras.optimizers.legacy.SGD(0.1, momentum=0.9, clipnorm=0.05),
-        "global_clipnorm, of tensorflow-addons": lambda: importlib.import_module("tensorflow_addons").optimizers.SGDW(
-            weight_decay=1e-4, learning_rate=0.1, global_clipnorm=0.05
-        ),
+        "global_clipnorm, of tensorflow-addons": lambda: importlib.import_module(
+            "tensorflow_addons"
+        ).optimizers.SGDW(weight_decay=1e-4, learning_rate=0.1, global_clipnorm=0.05),
     }
 
 
 def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
-    """Weights and losses of a few steps, by name; each loss has an output of its own, which no other loss changes."""
+    """Weights and losses of a few steps, by name.
+
+    Each loss has an output of its own, which no other loss changes.
+    """
     keras.utils.set_random_seed(0)
     inputs, names = keras.Input((5,)), {case: re.sub(r"\W+", "_", case) for case in losses}
-    model = keras.Model(inputs, {name: keras.layers.Dense(3, "softplus", name=name)(inputs) for name in names.values()})
-    model.compile(optimizer or keras.optimizers.SGD(0.1, momentum=0.9), {names[case]: loss for case, (loss, _) in losses.items()})
+    model = keras.Model(
+        inputs,
+        {name: keras.layers.Dense(3, "softplus", name=name)(inputs) for name in names.values()},
+    )
+    model.compile(
+        optimizer or keras.optimizers.SGD(0.1, momentum=0.9),
+        {names[case]: loss for case, (loss, _) in losses.items()},
+    )
     labels = {names[case]: y for case, (_, y) in losses.items()}
     kwargs = {"sample_weight": sample_weight, "batch_size": BATCH, "verbose": 0}
     # Of each output alone, Keras 3 logs means in which a short last batch counts otherwise.
@@ -115,7 +136,8 @@ def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
     if evaluates:
         losses_seen.append(np.ravel(model.evaluate(X, labels, **kwargs))[0])
     return {"loss": losses_seen} | {
-        case: np.concatenate([each.ravel() for each in model.get_layer(names[case]).get_weights()]) for case in losses
+        case: np.concatenate([each.ravel() for each in model.get_layer(names[case]).get_weights()])
+        for case in losses
     }
 
 
@@ -130,16 +152,32 @@ def assert_same(key, compute):
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
 def test_losses_are_those_of_one_process():
     cases = {case: make() for case, make in LOSSES.items()}
-    # `evaluate` calls losses as `fit` does, and the weighted ones take each way: per sample, by a divisor, on the global batch.
+    # `evaluate` calls losses as `fit` does, and the weighted ones take each way: per sample, by a
+    # divisor, on the global batch.
     for weights in (None, WEIGHTS):
-        losses = {case: (loss, y) for case, (loss, y, weighted) in cases.items() if weighted is weights}
-        assert_same(tuple(losses), lambda losses=losses, weights=weights: trained(losses, weights, evaluates=weights is WEIGHTS))
+        losses = {
+            case: (loss, y) for case, (loss, y, weighted) in cases.items() if weighted is weights
+        }
+        assert_same(
+            tuple(losses),
+            lambda losses=losses, weights=weights: trained(
+                losses, weights, evaluates=weights is WEIGHTS
+            ),
+        )
     if KERAS_3:  # in a custom training loop, a Keras loss is already scaled
         strategy, loss = tfdist.HierarchicalStrategy(), keras.losses.MeanSquaredError()
-        batches = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((ONE_HOT, X[:, :3])).batch(BATCH))
-        found = [float(strategy.reduce("SUM", strategy.run(loss, batch), axis=None)) for batch in batches]
+        batches = strategy.experimental_distribute_dataset(
+            tf.data.Dataset.from_tensor_slices((ONE_HOT, X[:, :3])).batch(BATCH)
+        )
+        found = [
+            float(strategy.reduce("SUM", strategy.run(loss, batch), axis=None)) for batch in batches
+        ]
         means = ((ONE_HOT - X[:, :3]) ** 2).mean(1)
-        np.testing.assert_allclose(found, [means[start : start + BATCH].mean() for start in range(0, SAMPLES, BATCH)], rtol=1e-5)
+        np.testing.assert_allclose(
+            found,
+            [means[start : start + BATCH].mean() for start in range(0, SAMPLES, BATCH)],
+            rtol=1e-5,
+        )
 
 
 @on_ranks(Layout(1, 2))
@@ -149,7 +187,12 @@ def test_a_loss_keeps_the_names_of_its_arguments():
             return self.loss(p=y_pred, y=y)
 
     def evaluated():
-        model = ByName([keras.Input((5,)), keras.layers.Dense(3, kernel_initializer=keras.initializers.GlorotUniform(1))])
+        model = ByName(
+            [
+                keras.Input((5,)),
+                keras.layers.Dense(3, kernel_initializer=keras.initializers.GlorotUniform(1)),
+            ]
+        )
         model.compile("sgd", Pairs())
         model.fit(X, ONE_HOT, batch_size=BATCH, shuffle=False, verbose=0)
         return {"kernel": model.get_weights()[0], "outside": Pairs()(p=model(X), y=ONE_HOT)}
@@ -160,4 +203,7 @@ def test_a_loss_keeps_the_names_of_its_arguments():
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
 def test_the_gradient_of_the_whole_batch_is_clipped():
     for case, make in OPTIMIZERS.items():
-        assert_same(case, lambda make=make: trained({"mse": ("mse", ONE_HOT)}, optimizer=make(), evaluates=False))
+        assert_same(
+            case,
+            lambda make=make: trained({"mse": ("mse", ONE_HOT)}, optimizer=make(), evaluates=False),
+        )

@@ -20,7 +20,11 @@ class Tracking(keras.metrics.Metric):
         super().__init__(name=name)
         self.rule = rule
         plain = lambda: tf.Variable(0, dtype=dtype, trainable=False)  # noqa: E731
-        self.state = plain() if is_plain else self.add_weight(name="state", shape=(), initializer="zeros", dtype=dtype)
+        self.state = (
+            plain()
+            if is_plain
+            else self.add_weight(name="state", shape=(), initializer="zeros", dtype=dtype)
+        )
 
     def update_state(self, y_true, y_pred, sample_weight=None):
         self.state.assign(self.rule(tf.convert_to_tensor(self.state), y_true, y_pred))
@@ -47,11 +51,17 @@ def median(y, p):
 METRICS = {
     "added": lambda: Tracking("added", lambda old, y, p: old + tf.reduce_sum(errors(y, p))),
     "counted": lambda: Tracking("counted", lambda old, y, p: old + tf.shape(y)[0], "int32"),
-    "plain": lambda: Tracking("plain", lambda old, y, p: old + tf.reduce_sum(errors(y, p)), is_plain=True),
-    "plain_count": lambda: Tracking("plain_count", lambda old, y, p: old + tf.shape(y)[0], "int32", is_plain=True),
+    "plain": lambda: Tracking(
+        "plain", lambda old, y, p: old + tf.reduce_sum(errors(y, p)), is_plain=True
+    ),
+    "plain_count": lambda: Tracking(
+        "plain_count", lambda old, y, p: old + tf.shape(y)[0], "int32", is_plain=True
+    ),
     "maximum": lambda: Tracking("maximum", lambda old, y, p: tf.maximum(old, worst(y, p))),
     "last": lambda: Tracking("last", lambda old, y, p: tf.reduce_sum(errors(y, p))),
-    "sum_of_means": lambda: Tracking("sum_of_means", lambda old, y, p: old + tf.reduce_mean(errors(y, p))),
+    "sum_of_means": lambda: Tracking(
+        "sum_of_means", lambda old, y, p: old + tf.reduce_mean(errors(y, p))
+    ),
     "batches": lambda: Tracking("batches", lambda old, y, p: old + 1, "int32"),
     "per_sample": lambda: errors,
     "worst": lambda: worst,
@@ -69,22 +79,32 @@ def measure(metrics, evaluates=True, **compiled):
     history = model.fit(X, Y, batch_size=9, epochs=2, shuffle=False, verbose=0).history
     if not evaluates:
         return history
-    return history | {f"evaluated {name}": value for name, value in model.evaluate(X, Y, 8, verbose=0, return_dict=True).items()}
+    return history | {
+        f"evaluated {name}": value
+        for name, value in model.evaluate(X, Y, 8, verbose=0, return_dict=True).items()
+    }
 
 
 @on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
 def test_metrics_of_any_state():
     strategy = tfdist.HierarchicalStrategy()
     with logged() as warnings:
-        assert_as_one_process(strategy, "metrics", lambda: measure([make() for make in METRICS.values()]))
-        eager = lambda: measure([median, METRICS["maximum"](), METRICS["plain_count"]()], run_eagerly=True)  # noqa: E731
+        assert_as_one_process(
+            strategy, "metrics", lambda: measure([make() for make in METRICS.values()])
+        )
+        eager = lambda: measure(
+            [median, METRICS["maximum"](), METRICS["plain_count"]()], run_eagerly=True
+        )  # noqa: E731
         assert_as_one_process(strategy, "eager metrics", eager)
     assert not warnings
 
 
 @on_ranks(Layout(1, 2))
 def test_a_metric_that_adds_sums_gathers_nothing():
-    with tfdist.HierarchicalStrategy().scope(), mock.patch.object(patched, "_update_once") as gathering:
+    with (
+        tfdist.HierarchicalStrategy().scope(),
+        mock.patch.object(patched, "_update_once") as gathering,
+    ):
         measure([METRICS[name]() for name in ("added", "counted", "per_sample")])
         assert not gathering.called
         measure([METRICS["last"]()], evaluates=False)
@@ -94,7 +114,10 @@ def test_a_metric_that_adds_sums_gathers_nothing():
 class Logging(keras.Sequential):
     def __init__(self, layers):
         super().__init__(layers)
-        self.mean, self.weighted = keras.metrics.Mean(name="mean"), keras.metrics.Mean(name="weighted")
+        self.mean, self.weighted = (
+            keras.metrics.Mean(name="mean"),
+            keras.metrics.Mean(name="weighted"),
+        )
         self.sum, self.steps, self.mae = (
             keras.metrics.Sum(name="sum"),
             keras.metrics.Sum(name="steps"),
@@ -105,12 +128,22 @@ class Logging(keras.Sequential):
         y, p = data[1], self(data[0])
         positive = tf.reduce_sum(tf.cast(y > 0, tf.int32))
         self.mean.update_state(tf.reduce_sum(errors(y, p)) / BATCH)
-        self.weighted.update_state(tf.reduce_mean(errors(y, p)), sample_weight=tf.cast(positive, tf.float32))
+        self.weighted.update_state(
+            tf.reduce_mean(errors(y, p)), sample_weight=tf.cast(positive, tf.float32)
+        )
         self.sum.update_state(tf.reduce_mean(errors(y, p)))
         self.steps.update_state(1)
         self.mae.update_state(y, p)
-        logs = {metric.name: metric.result() for metric in (self.mean, self.weighted, self.sum, self.steps)}
-        return logs | {"renamed": self.mae.result(), "positive": positive, "samples": tf.shape(y)[0], "worst": worst(y, p)}
+        logs = {
+            metric.name: metric.result()
+            for metric in (self.mean, self.weighted, self.sum, self.steps)
+        }
+        return logs | {
+            "renamed": self.mae.result(),
+            "positive": positive,
+            "samples": tf.shape(y)[0],
+            "worst": worst(y, p),
+        }
 
 
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))

@@ -36,7 +36,12 @@ def test_constraints_and_gradients_do_not_count_as_random():
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.nn.dropout(weight, 0.5) ** 2)
         update = 0.1 * tape.gradient(loss, weight)
-        found.extend(map(_is_random, [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])]))
+        found.extend(
+            map(
+                _is_random,
+                [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])],
+            )
+        )
 
     step()
     assert found == [False, False, False, True]

@@ -1,4 +1,6 @@
-"""`Normalization` computes with constants derived from its variables, which must be refreshed with them."""
+"""`Normalization` computes with constants derived from its variables, which must be refreshed with
+them.
+"""
 
 import keras
 import numpy as np
@@ -11,7 +13,13 @@ X = np.random.default_rng(0).normal(5.0, 3.0, size=(32, 4)).astype("float32")
 
 
 def build():
-    return keras.Sequential([keras.Input((4,)), keras.layers.Normalization(), keras.layers.Dense(4, kernel_initializer="identity")])
+    return keras.Sequential(
+        [
+            keras.Input((4,)),
+            keras.layers.Normalization(),
+            keras.layers.Dense(4, kernel_initializer="identity"),
+        ]
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))

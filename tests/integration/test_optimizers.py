@@ -24,8 +24,13 @@ def test_every_keras_optimizer():
         make = getattr(keras.optimizers, name)
         common = {"fit": {"batch_size": 8, "epochs": 2}, "loss": lambda: "mse"}
         # Some divide by the square root of a gradient near 0, or take its sign: rounding shows.
-        tolerance = {"Lion": 2e-3, "Muon": 1e-4, "Adafactor": 1e-4, "Adadelta": 1e-4}.get(name, 1e-5)
-        assert_same_training(train(strategy, one_layer, data, optimizer=lambda make=make: make(0.001), **common), tolerance)
+        tolerance = {"Lion": 2e-3, "Muon": 1e-4, "Adafactor": 1e-4, "Adadelta": 1e-4}.get(
+            name, 1e-5
+        )
+        assert_same_training(
+            train(strategy, one_layer, data, optimizer=lambda make=make: make(0.001), **common),
+            tolerance,
+        )
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
@@ -41,5 +46,12 @@ def test_averages_constraints_and_clipping_of_values():
         "weight decay": lambda: keras.optimizers.SGD(0.1, momentum=0.9, weight_decay=0.01),
     }
     for optimizer in optimizers.values():
-        results = train(strategy, constrained, data, fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=lambda: "mse")
+        results = train(
+            strategy,
+            constrained,
+            data,
+            fit={"batch_size": 8, "epochs": 2},
+            optimizer=optimizer,
+            loss=lambda: "mse",
+        )
         assert_same_training(results)

@@ -10,7 +10,9 @@ L = keras.layers
 
 
 class Critic(keras.Model):
-    """Takes two steps a batch by a loss that is linear in its output: of the last weights, no gradient needs the values."""
+    """Takes two steps a batch by a loss that is linear in its output: of the last weights, no
+    gradient needs the values.
+    """
 
     def __init__(self):
         super().__init__()
@@ -23,15 +25,23 @@ class Critic(keras.Model):
         x = data[0] if isinstance(data, tuple) else data
         for _ in range(2):
             with tf.GradientTape() as tape:
-                loss = tf.reduce_mean(self(x, training=True)) / self.distribute_strategy.num_replicas_in_sync
-            self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights, strict=True))
+                loss = (
+                    tf.reduce_mean(self(x, training=True))
+                    / self.distribute_strategy.num_replicas_in_sync
+                )
+            self.optimizer.apply_gradients(
+                zip(
+                    tape.gradient(loss, self.trainable_weights), self.trainable_weights, strict=True
+                )
+            )
         return {"loss": loss}
 
 
 @on_ranks(Layout(1, 2))
 def test_weights_are_read_before_they_are_updated():
     strategy = tfdist.HierarchicalStrategy()
-    samples = np.random.default_rng(0).normal(size=(39, 6)).astype("float32")  # no labels, and unequal shards
+    # No labels, and unequal shards.
+    samples = np.random.default_rng(0).normal(size=(39, 6)).astype("float32")
     for batch_size in (8, 13):
         with unordered_updates() as found:
             with strategy.scope():
@@ -51,12 +61,16 @@ def test_a_custom_training_loop_that_all_reduces_gradients_itself():
         for _ in range(2):
             with tf.GradientTape() as tape:
                 loss = tf.reduce_mean(model(samples))
-            gradients = tf.distribute.get_replica_context().all_reduce("SUM", tape.gradient(loss, model.trainable_variables))
+            gradients = tf.distribute.get_replica_context().all_reduce(
+                "SUM", tape.gradient(loss, model.trainable_variables)
+            )
             for variable, gradient in zip(model.trainable_variables, gradients, strict=True):
                 variable.assign(variable - 0.1 * gradient)
         return loss
 
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(tf.ones([39, 6])).batch(8))
+    dataset = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices(tf.ones([39, 6])).batch(8)
+    )
     run = tf.function(lambda samples: strategy.run(step, args=(samples,)))
     with unordered_updates() as found:
         for batch in dataset:
@@ -78,8 +92,12 @@ def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
             loss = number * (sums["once"] + 10 * sums["twice"])
         return sums["twice"], tape.gradient(loss, number)
 
-    twice, gradient = (strategy.experimental_local_results(each) for each in tf.function(lambda: strategy.run(gradients))())
-    # loss = n * 21 * (1 + 2): 63 by the first factor, and 21 * (1 + 2) through the sums, from both replicas.
+    twice, gradient = (
+        strategy.experimental_local_results(each)
+        for each in tf.function(lambda: strategy.run(gradients))()
+    )
+    # loss = n * 21 * (1 + 2): 63 by the first factor, and 21 * (1 + 2) through the sums, from both
+    # replicas.
     assert [float(each) for each in twice] == [6.0] * len(twice)
     assert [float(each) for each in gradient] == [126.0] * len(gradient)
 

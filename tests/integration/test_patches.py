@@ -1,4 +1,6 @@
-"""Every patch of Keras and TensorFlow has a reason, can be undone, and is installed again by the next strategy."""
+"""Every patch of Keras and TensorFlow has a reason, can be undone, and is installed again by the
+next strategy.
+"""
 
 import importlib
 import inspect
@@ -41,15 +43,29 @@ def define_metric():
 
 def train():
     model = CustomStep([keras.Input((4,)), dense(2, 1)])
-    model.compile(keras.optimizers.SGD(0.1, clipnorm=0.5), OwnCall(), metrics=[define_metric()(name="errors")])
-    history = model.fit(X, Y, batch_size=9, epochs=2, shuffle=False, verbose=0).history  # unequal shards
+    model.compile(
+        keras.optimizers.SGD(0.1, clipnorm=0.5), OwnCall(), metrics=[define_metric()(name="errors")]
+    )
+    # Unequal shards.
+    history = model.fit(X, Y, batch_size=9, epochs=2, shuffle=False, verbose=0).history
     return np.concatenate([*map(np.ravel, model.get_weights()), history["loss"], history["errors"]])
 
 
 def callables():
-    """The functions, classes and descriptors of the modules and classes of Keras and TensorFlow, by owner and name."""
-    modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in ("keras", "tensorflow")]
-    classes = [value for module in modules for value in list(vars(module).values()) if issubclass(type(value), type)]
+    """The functions, classes and descriptors of the modules and classes of Keras and TensorFlow, by
+    owner and name.
+    """
+    modules = [
+        module
+        for name, module in list(sys.modules.items())
+        if name.partition(".")[0] in ("keras", "tensorflow")
+    ]
+    classes = [
+        value
+        for module in modules
+        for value in list(vars(module).values())
+        if issubclass(type(value), type)
+    ]
     owners = {id(owner): owner for owner in (*modules, *classes, OwnCall)}
     return {
         (owner, name): value
@@ -61,7 +77,11 @@ def callables():
 
 def is_of_tfdist(value):
     code = getattr(value, "__code__", None) if inspect.isfunction(value) else None
-    return code.co_filename.startswith(tfdist.__path__[0]) if code else type(value).__module__.startswith("tfdist.")
+    return (
+        code.co_filename.startswith(tfdist.__path__[0])
+        if code
+        else type(value).__module__.startswith("tfdist.")
+    )
 
 
 def undo_all():
@@ -72,7 +92,9 @@ def undo_all():
 def test_every_patch_has_a_reason():
     importlib.import_module("tfdist.strategy.hierarchical")
     importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")
-    assert {"patch_model_methods", "patch_losses", "patch_epoch_iterator"} <= {each.name for each in patches.PATCHES}
+    assert {"patch_model_methods", "patch_losses", "patch_epoch_iterator"} <= {
+        each.name for each in patches.PATCHES
+    }
     assert [each.name for each in patches.PATCHES if len(each.reason.split()) < 5] == []
 
 
@@ -90,7 +112,9 @@ def test_patches_are_undone_and_installed_again():
     undo_all()
     after = callables()
     assert [key for key, value in before.items() if after.get(key) is not value] == []
-    assert [key for key in after.keys() - before.keys() if key in targets or is_of_tfdist(after[key])] == []
+    assert [
+        key for key in after.keys() - before.keys() if key in targets or is_of_tfdist(after[key])
+    ] == []
     assert not is_of_tfdist(metric.update_state)
     np.testing.assert_allclose(train(), expected, atol=1e-6)
     assert layer(X).shape == Y.shape  # created while patched

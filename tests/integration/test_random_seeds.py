@@ -29,17 +29,26 @@ def test_each_replica_draws_other_numbers():
 
     def draw():
         ones, shape = tf.ones((1, 64)), (1, 64)
-        return dropout(ones, training=True), noise(ones, training=True), tf.random.normal(shape), tf.random.normal(shape, seed=3)
+        return (
+            dropout(ones, training=True),
+            noise(ones, training=True),
+            tf.random.normal(shape),
+            tf.random.normal(shape, seed=3),
+        )
 
     for run in (tf.function(lambda: strategy.run(draw)), lambda: strategy.run(draw)):
         for first, second in zip(run(), run(), strict=True):
-            drawn = np.concatenate([strategy.gather(each, axis=0).numpy() for each in (first, second)])
+            drawn = np.concatenate(
+                [strategy.gather(each, axis=0).numpy() for each in (first, second)]
+            )
             assert len(np.unique(drawn, axis=0)) == 2 * strategy.num_replicas_in_sync
     with strategy.scope():
         inputs = keras.Input((4,))
         model = Noisy(inputs, keras.layers.Dense(1)(keras.layers.Dropout(0.5)(inputs)))
         first = tf.VariableAggregation.ONLY_FIRST_REPLICA
-        model.drawn = tf.Variable(tf.zeros((strategy.num_replicas_in_sync, 8)), trainable=False, aggregation=first)
+        model.drawn = tf.Variable(
+            tf.zeros((strategy.num_replicas_in_sync, 8)), trainable=False, aggregation=first
+        )
         model.compile("sgd", "mse")
     model.fit(np.ones((8, 4)), np.ones((8, 1)), batch_size=4, verbose=0)
     assert len(np.unique(model.drawn.numpy(), axis=0)) == strategy.num_replicas_in_sync
@@ -66,4 +75,6 @@ def test_what_a_layer_draws_once_is_the_same_on_all_ranks():
     eager, traced = Features(), Features()
     strategy.run(lambda: eager(tf.ones((1, 8))))
     tf.function(lambda: strategy.run(lambda: traced(tf.ones((1, 8)))))()
-    assert_equal_on_all_ranks(strategy, [each.numpy() for each in (eager.of_build, traced.of_build, traced.of_call)])
+    assert_equal_on_all_ranks(
+        strategy, [each.numpy() for each in (eager.of_build, traced.of_build, traced.of_call)]
+    )

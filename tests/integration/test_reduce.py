@@ -32,9 +32,19 @@ def check_reduce(strategy):
     count = strategy.num_replicas_in_sync
     found, numbers = strategy.run(tf.function(values)), range(count)
     total, mean = sum(numbers), sum(numbers) / count
-    sums = {"int64": total + count, "in a list": [total, [[total] * 3] * 2], "int32": total, "float16": total}
+    sums = {
+        "int64": total + count,
+        "in a list": [total, [[total] * 3] * 2],
+        "int32": total,
+        "float16": total,
+    }
     assert plain(strategy.reduce("SUM", found, axis=None)) == sums
-    means = {"int64": mean + 1, "in a list": [mean, [[mean] * 3] * 2], "int32": mean, "float16": mean}
+    means = {
+        "int64": mean + 1,
+        "in a list": [mean, [[mean] * 3] * 2],
+        "int32": mean,
+        "float16": mean,
+    }
     assert plain(strategy.reduce("MEAN", found, axis=None)) == means
     matrix = found["in a list"][1]
     assert plain(strategy.reduce("SUM", matrix, axis=0)) == [2 * total] * 3
@@ -42,7 +52,9 @@ def check_reduce(strategy):
     assert strategy.reduce("MEAN", 3.0, axis=None) == 3.0
     for other in (tf.constant(True), tf.constant("a")):
         with pytest.raises(TypeError, match=other.dtype.name):
-            strategy.reduce("SUM", strategy.run(tf.function(lambda other=other: tf.identity(other))), axis=None)
+            strategy.reduce(
+                "SUM", strategy.run(tf.function(lambda other=other: tf.identity(other))), axis=None
+            )
 
 
 def check_gather(strategy):
@@ -58,20 +70,29 @@ def check_gather(strategy):
         "numbers": [[number] * 2 for number in numbers for _ in range(number + 1)],
         "words": [f"bbb{number}".encode() for number in numbers],
     }
-    assert plain(strategy.gather(strategy.run(tf.function(lambda: tf.constant([""]))), axis=0)) == [b""] * len(numbers)
+    assert plain(strategy.gather(strategy.run(tf.function(lambda: tf.constant([""]))), axis=0)) == [
+        b""
+    ] * len(numbers)
     beside = strategy.gather(strategy.run(tf.function(lambda: tf.fill((2, 1), replica()))), axis=1)
     assert plain(beside) == [list(numbers)] * 2
 
 
 def check_samples_are_gathered_in_batch_order(strategy):
     rows = np.arange(26.0)[:, None]
-    batches = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(rows).batch(7))
-    found = [strategy.gather(strategy.run(lambda batch: 2 * batch, (batch,)), axis=0).numpy() for batch in batches]
+    batches = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices(rows).batch(7)
+    )
+    found = [
+        strategy.gather(strategy.run(lambda batch: 2 * batch, (batch,)), axis=0).numpy()
+        for batch in batches
+    ]
     np.testing.assert_array_equal(np.concatenate(found), 2 * rows)
 
 
 def check_values_from_function(strategy):
-    values = strategy.experimental_distribute_values_from_function(lambda context: tf.constant(context.replica_id_in_sync_group))
+    values = strategy.experimental_distribute_values_from_function(
+        lambda context: tf.constant(context.replica_id_in_sync_group)
+    )
     found = strategy.gather(strategy.run(lambda value: value[None], (values,)), axis=0)
     assert plain(found) == list(range(strategy.num_replicas_in_sync))
 
@@ -83,11 +104,16 @@ def check_collectives_inside_replicas(strategy):
         context = tf.distribute.get_replica_context()
         mine = {"int64": tf.cast(replica(), tf.int64), "float32": tf.cast(replica(), tf.float32)}
         gathered = context.all_gather({"rows": tf.fill((1, 2), replica())}, axis=0)
-        return context.all_reduce("SUM", mine), context.all_reduce("MEAN", mine["float32"]), gathered
+        return (
+            context.all_reduce("SUM", mine),
+            context.all_reduce("MEAN", mine["float32"]),
+            gathered,
+        )
 
     for local in range(len(strategy.devices)):
         sums, mean, gathered = tf.nest.map_structure(
-            lambda value, local=local: strategy.experimental_local_results(value)[local], strategy.run(tf.function(exchange))
+            lambda value, local=local: strategy.experimental_local_results(value)[local],
+            strategy.run(tf.function(exchange)),
         )
         assert plain(sums) == {"int64": sum(numbers), "float32": sum(numbers)}
         assert plain(mean) == sum(numbers) / len(numbers)
@@ -95,7 +121,11 @@ def check_collectives_inside_replicas(strategy):
 
 
 def check_sync_on_read_variable(strategy):
-    kind = {"synchronization": tf.VariableSynchronization.ON_READ, "aggregation": tf.VariableAggregation.SUM, "trainable": False}
+    kind = {
+        "synchronization": tf.VariableSynchronization.ON_READ,
+        "aggregation": tf.VariableAggregation.SUM,
+        "trainable": False,
+    }
     with strategy.scope():
         variables = [tf.Variable(3.0, **kind), tf.Variable(3, **kind)]
     path = tf.train.Checkpoint(variables=variables).save("count")
@@ -103,7 +133,9 @@ def check_sync_on_read_variable(strategy):
         assert int(variable) == 3
         variable.assign(7)
         assert int(variable) == 7
-        strategy.run(tf.function(lambda variable=variable: variable.assign_add(tf.ones_like(variable)) * 0))
+        strategy.run(
+            tf.function(lambda variable=variable: variable.assign_add(tf.ones_like(variable)) * 0)
+        )
         assert int(variable) == 7 + strategy.num_replicas_in_sync
     tf.train.Checkpoint(variables=variables).restore(path)
     assert [int(variable) for variable in variables] == [3, 3]
@@ -121,7 +153,9 @@ def test_reduce_and_gather():
 
 @on_ranks(Layout(2, 1, "horovod"))
 def test_equal_all_gathers_stay_separate_in_graphs_that_differ_by_rank():
-    """After a short last batch one rank alone has dynamic shapes, in which TensorFlow used to merge the two."""
+    """After a short last batch one rank alone has dynamic shapes, in which TensorFlow used to merge
+    the two.
+    """
     strategy = tfdist.HierarchicalStrategy()
 
     @tf.function(input_signature=[tf.TensorSpec([None if strategy.rank else 2])])

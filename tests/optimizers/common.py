@@ -8,7 +8,10 @@ SHAPES = {"dense/kernel": (6, 5), "dense/bias": (5,), "head/kernel": (5, 3), "no
 
 def some_variables():
     generator = np.random.default_rng(0)
-    return [tf.Variable(generator.normal(size=shape).astype("float32"), name=name) for name, shape in SHAPES.items()]
+    return [
+        tf.Variable(generator.normal(size=shape).astype("float32"), name=name)
+        for name, shape in SHAPES.items()
+    ]
 
 
 def some_gradients(variables, step):

@@ -50,7 +50,9 @@ def test_an_optimizer_with_share_zero_may_diverge():
 
 
 def test_in_between_it_is_the_mean():
-    for mine, first, second in zip(after(with_share(0.25), 1), after(sgd(), 1), after(adam(), 1), strict=True):
+    for mine, first, second in zip(
+        after(with_share(0.25), 1), after(sgd(), 1), after(adam(), 1), strict=True
+    ):
         np.testing.assert_allclose(mine, 0.75 * first + 0.25 * second, rtol=1e-6)
 
 
@@ -58,7 +60,14 @@ def fitted(optimizer, *callbacks, epochs=2):
     keras.utils.set_random_seed(1)
     model = mlp()
     model.compile(optimizer, "mse")
-    model.fit(*some_data(), batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        *some_data(),
+        batch_size=12,
+        epochs=epochs,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
+    )
     return model
 
 
@@ -70,14 +79,19 @@ def test_rates_noise_and_restarts_reach_both():
             np.testing.assert_allclose(weight, theirs, atol=1e-7)
     blend = Blend(adam(), sgd())
     blend.second_share.assign(1.0)
-    mine, other = fitted(blend, LearningRateWarmup(2)), fitted(sgd(), LearningRateWarmup(2))  # with its velocities
+    # With its velocities.
+    mine, other = fitted(blend, LearningRateWarmup(2)), fitted(sgd(), LearningRateWarmup(2))
     for weight, theirs in zip(mine.get_weights(), other.get_weights(), strict=True):
         np.testing.assert_allclose(weight, theirs, atol=1e-7)
     blend = with_share(0.5)
     fitted(blend)
-    assert len(reset_moments(blend, HierarchicalStrategy(), None, ())) == 4 * 3  # a velocity, and two moments
+    # A velocity, and two moments.
+    assert len(reset_moments(blend, HierarchicalStrategy(), None, ())) == 4 * 3
     assert int(blend.second_optimizer.iterations.numpy()) == 0
-    first, second = (float(rate_variable(each).numpy()) for each in (blend.inner_optimizer, blend.second_optimizer))
+    first, second = (
+        float(rate_variable(each).numpy())
+        for each in (blend.inner_optimizer, blend.second_optimizer)
+    )
     blend.learning_rate = 100 * first  # as a callback does, between two steps
     again = Blend.from_config(blend.get_config())
     again.apply_gradients([(tf.constant(1.0), tf.Variable(1.0))])
@@ -100,8 +114,18 @@ def test_rates_noise_and_restarts_reach_both():
             "LossScaleOptimizer(Blend(",
         ),
         (lambda: Blend(sgd(), DGC(0.1)), InvalidArgumentError, {"optimizer": "DGC"}, ""),
-        (lambda: Blend(keras.optimizers.SGD(0.1, use_ema=True), adam()), InvalidArgumentError, {"optimizer": "SGD"}, "use_ema"),
-        (lambda: Blend(keras.optimizers.SGD(0.0), adam()), InvalidArgumentError, {"learning_rate": 0.0}, ""),
+        (
+            lambda: Blend(keras.optimizers.SGD(0.1, use_ema=True), adam()),
+            InvalidArgumentError,
+            {"optimizer": "SGD"},
+            "use_ema",
+        ),
+        (
+            lambda: Blend(keras.optimizers.SGD(0.0), adam()),
+            InvalidArgumentError,
+            {"learning_rate": 0.0},
+            "",
+        ),
         (
             lambda: Blend(sgd(), sgd(keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.5))),
             UnsupportedError,
@@ -121,5 +145,12 @@ def test_wrong_optimizers(make, kind, facts, hint):
 def test_equal_to_one_process():
     strategy = HierarchicalStrategy()
     fit = {"batch_size": 8, "epochs": 2}
-    results = train(strategy, mlp, some_data(rows=43), fit=fit, optimizer=lambda: with_share(0.3), loss=lambda: "mse")
+    results = train(
+        strategy,
+        mlp,
+        some_data(rows=43),
+        fit=fit,
+        optimizer=lambda: with_share(0.3),
+        loss=lambda: "mse",
+    )
     assert_same_training(results, 1e-5)

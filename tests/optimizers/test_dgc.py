@@ -59,7 +59,8 @@ def test_equals_its_twin(nesterov):
 
 
 def test_golden_steps():
-    """Worked out by hand: of four elements one is sent, with m = 0.5 and g = (4, 3, 2, 1) in each step.
+    """Worked out by hand: of four elements one is sent, with m = 0.5 and g = (4, 3, 2, 1) in each
+    step.
 
     ```
     step   u                      v                          sent
@@ -75,7 +76,13 @@ def test_golden_steps():
     for _ in range(5):
         apply(optimizer, [tf.constant([[4.0, 3.0], [2.0, 1.0]])], [w])
         steps.append((-w.numpy()).reshape(-1).tolist())
-    assert steps == [[4, 0, 0, 0], [4, 7.5, 0, 0], [14, 7.5, 0, 0], [14, 7.5, 12.25, 0], [14, 20.25, 12.25, 0]]
+    assert steps == [
+        [4, 0, 0, 0],
+        [4, 7.5, 0, 0],
+        [14, 7.5, 0, 0],
+        [14, 7.5, 12.25, 0],
+        [14, 20.25, 12.25, 0],
+    ]
 
 
 @settings(deadline=None, max_examples=25)
@@ -87,7 +94,10 @@ def test_golden_steps():
     st.sampled_from([1e-6, 1.0, 1e4]),
 )
 def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum, values, scale):
-    w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=momentum, sparsity=sparsity, values=values)
+    w, optimizer = (
+        tf.Variable(tf.zeros(SHAPE)),
+        make(momentum=momentum, sparsity=sparsity, values=values),
+    )
     velocity, residual = np.zeros(SHAPE), np.zeros(SHAPE)
     for gradient in gradients_of(seed, 4):
         before = w.numpy().astype(np.float64)
@@ -95,8 +105,13 @@ def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum
         sent = before - w.numpy()
         velocity = momentum * velocity + scale * gradient.numpy()
         tolerance = 1e-5 * max(np.abs(residual + velocity).max(), np.abs(before).max())
-        np.testing.assert_allclose(sent + state_of(optimizer, w), residual + velocity, atol=tolerance)
-        velocity, residual = state_of(optimizer, w, "velocity").astype(np.float64), state_of(optimizer, w).astype(np.float64)
+        np.testing.assert_allclose(
+            sent + state_of(optimizer, w), residual + velocity, atol=tolerance
+        )
+        velocity, residual = (
+            state_of(optimizer, w, "velocity").astype(np.float64),
+            state_of(optimizer, w).astype(np.float64),
+        )
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
@@ -138,7 +153,11 @@ def test_non_finite_values_leave_no_residual():
 
 def test_the_sample_moves_with_the_steps(monkeypatch):
     offsets, plain = [], residuals.select
-    monkeypatch.setattr(residuals, "select", lambda *arguments: offsets.append(int(arguments[-1])) or plain(*arguments))
+    monkeypatch.setattr(
+        residuals,
+        "select",
+        lambda *arguments: offsets.append(int(arguments[-1])) or plain(*arguments),
+    )
     w, optimizer = tf.Variable(tf.zeros(SHAPE)), make()
     for gradient in gradients_of(7, 3):
         apply(optimizer, [gradient], [w])
@@ -146,7 +165,10 @@ def test_the_sample_moves_with_the_steps(monkeypatch):
 
 
 def test_the_ramp():
-    w, optimizer = tf.Variable(tf.zeros((100, 100))), make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2)
+    w, optimizer = (
+        tf.Variable(tf.zeros((100, 100))),
+        make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2),
+    )
     traces = []
 
     @tf.function
@@ -166,12 +188,16 @@ def test_the_ramp():
 
 def test_slices():
     w, optimizer = tf.Variable(tf.zeros((10, 2))), make(momentum=0.0, sparsity=0.5)
-    gradient = tf.IndexedSlices(tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2]))
+    gradient = tf.IndexedSlices(
+        tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2])
+    )
     apply(optimizer, [gradient], [w])
     np.testing.assert_array_equal(w.numpy()[[3, 7]], [[-1, -2], [-3, -4]])
 
 
-@pytest.mark.parametrize(("kwargs", "norm"), [({"clipnorm": 0.5}, 0.5), ({"global_clipnorm": 0.25}, 0.25)])
+@pytest.mark.parametrize(
+    ("kwargs", "norm"), [({"clipnorm": 0.5}, 0.5), ({"global_clipnorm": 0.25}, 0.25)]
+)
 def test_clipping(kwargs, norm):
     w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=0.0, **kwargs)
     apply(optimizer, gradients_of(3, 1), [w])
@@ -224,7 +250,10 @@ def test_over_ranks_nothing_is_lost():
     replicas = strategy.num_replicas_in_sync
     for sparsity, values in ((0.9, "float32"), (0.9, "float16"), (0.5, "float32")):
         with strategy.scope():
-            w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=sparsity, values=values)
+            w, optimizer = (
+                tf.Variable(tf.zeros(SHAPE)),
+                make(momentum=0.0, sparsity=sparsity, values=values),
+            )
             optimizer.build([w])
         step = step_under(strategy, optimizer, w)
         expected = np.zeros(SHAPE)
@@ -232,22 +261,30 @@ def test_over_ranks_nothing_is_lost():
             step(gradients)
             expected -= gradients.numpy().sum(0)
             weights = strategy.experimental_local_results(w)
-            np.testing.assert_allclose(weights[0].numpy() - total_residual(strategy, optimizer, w), expected, atol=1e-4)
+            np.testing.assert_allclose(
+                weights[0].numpy() - total_residual(strategy, optimizer, w), expected, atol=1e-4
+            )
             for copy in weights:  # the same bits everywhere
                 everywhere = group_of(strategy).all_gather_stacked(copy.numpy())
                 assert (everywhere == weights[0].numpy()).all()
-        assert (total_residual(strategy, optimizer, w) == 0).all() == (1 - sparsity >= 1 / strategy.size)
+        assert (total_residual(strategy, optimizer, w) == 0).all() == (
+            1 - sparsity >= 1 / strategy.size
+        )
     # Each rank's gradient is clipped to the norm over the square root of their number.
     with strategy.scope():
         w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=0.0, clipnorm=0.5)
         optimizer.build([w])
     step_under(strategy, optimizer, w)(tf.ones((replicas, *SHAPE)))
-    assert np.linalg.norm(strategy.experimental_local_results(w)[0].numpy()) == pytest.approx(0.5 * strategy.size**0.5, rel=1e-5)
+    assert np.linalg.norm(strategy.experimental_local_results(w)[0].numpy()) == pytest.approx(
+        0.5 * strategy.size**0.5, rel=1e-5
+    )
 
 
 @on_ranks(Layout(1, 1), Layout(4, 1, "mpi"))
 def test_decay_is_that_of_the_dense_run():
-    """Also of weights that have no gradient (the decay of several implementations went the way of the gradient)."""
+    """Also of weights that have no gradient (the decay of several implementations went the way of
+    the gradient).
+    """
     strategy = HierarchicalStrategy()
     x, y = np.ones((16, 400), "float32"), np.zeros((16, 1), "float32")
     x[:, 200:] = 0
@@ -291,15 +328,22 @@ def test_files_hold_what_a_rank_keeps():
     optimizer.save_own_variables(store)
     loaded.load_own_variables(store)
     np.testing.assert_array_equal(state_of(loaded, w), mine)
-    np.testing.assert_array_equal(state_of(loaded, w, "velocity"), state_of(optimizer, w, "velocity"))
+    np.testing.assert_array_equal(
+        state_of(loaded, w, "velocity"), state_of(optimizer, w, "velocity")
+    )
     assert not said.lines
     # One file for all: the other rank's residual is dropped, and this rank's is counted once.
     variables = optimizer.variables() if callable(optimizer.variables) else optimizer.variables
     strategy.extended.runner.initial_values.broadcast([unwrap(variable) for variable in variables])
     np.testing.assert_array_equal(state_of(optimizer, w), mine)
-    of_rank_0 = {key: strategy.extended.group.broadcast_array(np.asarray(value)) for key, value in store.items()}
+    of_rank_0 = {
+        key: strategy.extended.group.broadcast_array(np.asarray(value))
+        for key, value in store.items()
+    }
     loaded.load_own_variables(of_rank_0)
-    assert [line[:37] for line in said.lines] == ["WARNING: The residuals of rank 0 of 2"] * strategy.rank
+    assert [line[:37] for line in said.lines] == [
+        "WARNING: The residuals of rank 0 of 2"
+    ] * strategy.rank
     total = total_residual(strategy, loaded, w)
     np.testing.assert_array_equal(total, strategy.extended.group.broadcast_array(mine))
 

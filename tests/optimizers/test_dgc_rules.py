@@ -13,7 +13,13 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
 from tests.optimizers.test_dgc import gradients_of, make, SHAPE, state_of, step_under
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train_ours
+from tests.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train_ours,
+)
 from tfdist import callbacks, HierarchicalStrategy
 from tfdist._compat.variables import copies
 from tfdist.errors import CheckpointError, UnsupportedError
@@ -22,17 +28,27 @@ from tfdist.optimizers import DGC, LARS
 from tfdist.optimizers.sketch import count_sketch
 
 RATES = keras.optimizers.schedules.ExponentialDecay(0.5, 1, 0.8)
-SPARSITY, SENT, DENSE_STEPS = 0.9375, 38, 2  # the sample is all 600 elements, so the selection is exact
+# The sample is all 600 elements, so the selection is exact.
+SPARSITY, SENT, DENSE_STEPS = 0.9375, 38, 2
 WITH_LARS = {"trust_coefficient": 0.2, "weight_decay": 0.1}
 
 
 def twin(steps, nesterov, flush_momentum=False, trust_coefficient=None, weight_decay=0.0, m=0.9):
-    """The weights after two dense steps and some sparse ones, given the gradients by step, rank and element."""
-    w, shared, u, v = np.ones(steps.shape[2]), 0.0, np.zeros(steps.shape[1:]), np.zeros(steps.shape[1:])
+    """The weights after two dense steps and some sparse ones, given the gradients by step, rank and
+    element.
+    """
+    w, shared, u, v = (
+        np.ones(steps.shape[2]),
+        0.0,
+        np.zeros(steps.shape[1:]),
+        np.zeros(steps.shape[1:]),
+    )
     for number, g in enumerate(steps):
         rate, is_dense, total = float(RATES(number)), number < DENSE_STEPS, g.sum(0)
         if trust_coefficient:
-            norm = np.linalg.norm(total if is_dense or len(g) == 1 else count_sketch(tf.constant(total)))
+            norm = np.linalg.norm(
+                total if is_dense or len(g) == 1 else count_sketch(tf.constant(total))
+            )
             rate *= trust_coefficient / (norm / np.linalg.norm(w) + weight_decay)
             known = rate * (is_dense * total + weight_decay * w)
             shared = m * shared + known
@@ -50,22 +66,39 @@ def twin(steps, nesterov, flush_momentum=False, trust_coefficient=None, weight_d
 
 
 def ramped(first, **rule):
-    return make(learning_rate=RATES, sparsity=SPARSITY, rampup=(first,), rampup_steps=DENSE_STEPS, **rule)
+    return make(
+        learning_rate=RATES, sparsity=SPARSITY, rampup=(first,), rampup_steps=DENSE_STEPS, **rule
+    )
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-@pytest.mark.parametrize("rule", [{"flush_momentum": True}, WITH_LARS, {"flush_momentum": True, **WITH_LARS}])
+@pytest.mark.parametrize(
+    "rule", [{"flush_momentum": True}, WITH_LARS, {"flush_momentum": True, **WITH_LARS}]
+)
 def test_equals_its_twin(rule, nesterov):
-    w, optimizer, steps = tf.Variable(tf.ones(SHAPE)), ramped(0.0, nesterov=nesterov, **rule), gradients_of(0, 7)
+    w, optimizer, steps = (
+        tf.Variable(tf.ones(SHAPE)),
+        ramped(0.0, nesterov=nesterov, **rule),
+        gradients_of(0, 7),
+    )
     for gradient in steps:
         apply(optimizer, [gradient], [w])
-    np.testing.assert_allclose(w.numpy(), twin(np.reshape(steps, (7, 1, -1)), nesterov, **rule), atol=2e-5)
+    np.testing.assert_allclose(
+        w.numpy(), twin(np.reshape(steps, (7, 1, -1)), nesterov, **rule), atol=2e-5
+    )
 
 
 @pytest.mark.parametrize(("nesterov", "values"), [(False, "float32"), (True, "float16")])
 def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, values):
     w, steps = tf.Variable(tf.zeros(SHAPE)), gradients_of(1, 5)
-    optimizer = make(learning_rate=0.1, momentum=0.8, sparsity=0.75, nesterov=nesterov, values=values, flush_momentum=True)
+    optimizer = make(
+        learning_rate=0.1,
+        momentum=0.8,
+        sparsity=0.75,
+        nesterov=nesterov,
+        values=values,
+        flush_momentum=True,
+    )
     for gradient in [*steps, *[tf.zeros(SHAPE)] * 12]:
         apply(optimizer, [gradient], [w])
     np.testing.assert_allclose(w.numpy(), -0.1 * np.sum(steps, 0) / (1 - 0.8), atol=1e-5)
@@ -82,14 +115,29 @@ def test_a_long_run_converges_and_leaves_no_residual():
     np.testing.assert_allclose(state_of(optimizer, w), 0, atol=1e-4)
 
 
-@pytest.mark.parametrize("stages", [{"sparsity": 0.0}, {"rampup": (0.0,), "flush_momentum": True}, {"dense_below": 100}])
+@pytest.mark.parametrize(
+    "stages", [{"sparsity": 0.0}, {"rampup": (0.0,), "flush_momentum": True}, {"dense_below": 100}]
+)
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"nesterov": True, "epsilon": 0.1, "exclude_from_layer_adaptation": ["head"], "weight_decay_multipliers": {"bias": 9.0}}],
+    [
+        {},
+        {
+            "nesterov": True,
+            "epsilon": 0.1,
+            "exclude_from_layer_adaptation": ["head"],
+            "weight_decay_multipliers": {"bias": 9.0},
+        },
+    ],
 )
 def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
     settings = {"learning_rate": RATES, "trust_coefficient": 0.1, **settings}
-    ours, theirs, dgc, lars = some_variables(), some_variables(), make(**stages, **settings), LARS(**settings)
+    ours, theirs, dgc, lars = (
+        some_variables(),
+        some_variables(),
+        make(**stages, **settings),
+        LARS(**settings),
+    )
     dgc = DGC.from_config(dgc.get_config())
     for step in range(4):
         apply(dgc, some_gradients(ours, step), ours)
@@ -100,7 +148,9 @@ def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
 
 def test_a_dense_stage_sends_what_a_sparse_one_has_left():
     w, (gradient,) = tf.Variable(tf.zeros((3, 3))), gradients_of(4, 1, (3, 3))
-    optimizer = make(momentum=0.5, rampup=(0.0,), flush_momentum=True, trust_coefficient=0.1, weight_decay=0.0)
+    optimizer = make(
+        momentum=0.5, rampup=(0.0,), flush_momentum=True, trust_coefficient=0.1, weight_decay=0.0
+    )
     optimizer.iterations.assign(optimizer.rampup_steps)
     apply(optimizer, [gradient], [w])  # the trust ratio of zero weights is 1
     optimizer.iterations.assign(0)
@@ -110,7 +160,9 @@ def test_a_dense_stage_sends_what_a_sparse_one_has_left():
 
 
 def test_embeddings_have_no_trust_ratio_as_in_lars():
-    gradient = tf.IndexedSlices(tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2]))
+    gradient = tf.IndexedSlices(
+        tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2])
+    )
     ours, theirs = tf.Variable(tf.ones((10, 2))), tf.Variable(tf.ones((10, 2)))
     apply(make(sparsity=0.5, **WITH_LARS), [gradient], [ours])
     apply(LARS(1.0, **WITH_LARS), [gradient], [theirs])
@@ -127,7 +179,12 @@ def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
     def fit(**rule):
         model = mlp()
         model.compile(make(**rule), "mse", run_eagerly=True)
-        model.fit(*some_data(8), shuffle=False, verbose=0, callbacks=[callbacks.CheckpointAndResume(tmp_path)])
+        model.fit(
+            *some_data(8),
+            shuffle=False,
+            verbose=0,
+            callbacks=[callbacks.CheckpointAndResume(tmp_path)],
+        )
 
     fit(flush_momentum=True)
     for rule in ({}, WITH_LARS):
@@ -140,7 +197,9 @@ def test_the_sketch_keeps_the_norm_of_structured_gradients(shape):
     noise = np.random.default_rng(0).normal(size=shape)
     column, row = noise * (np.arange(shape[1]) == 1), noise * (np.arange(shape[0]) == 1)[:, None]
     for x in (noise, np.ones(shape), np.outer(noise[:, 0], noise[0]), column, row):
-        assert np.linalg.norm(count_sketch(tf.constant(x))) == pytest.approx(np.linalg.norm(x), rel=0.25)
+        assert np.linalg.norm(count_sketch(tf.constant(x))) == pytest.approx(
+            np.linalg.norm(x), rel=0.25
+        )
 
 
 @on_ranks(Layout(2, 2, "horovod"), Layout(4, 1, "mpi"))
@@ -167,7 +226,9 @@ def check_twin(strategy, *rules):
         for gradients in steps:
             step(gradients)
         for copy in copies(w):
-            np.testing.assert_allclose(copy.numpy(), twin(by_rank, flush_momentum=True, **rule), atol=5e-5)
+            np.testing.assert_allclose(
+                copy.numpy(), twin(by_rank, flush_momentum=True, **rule), atol=5e-5
+            )
             assert_equal_on_all_ranks(strategy, [copy.numpy()])
 
 
@@ -179,12 +240,25 @@ def test_fit_with_schedules_loss_scaling_uneven_batches_and_xla():
         def scaled():
             return LossScaleOptimizer(optimizer(learning_rate=0.1, **WITH_LARS, **settings))
 
-        arguments = {"batch_size": 8, "epochs": 2, "callbacks": [callbacks.LearningRateWarmup(1), callbacks.CosineAnnealing(2)]}
+        arguments = {
+            "batch_size": 8,
+            "epochs": 2,
+            "callbacks": [callbacks.LearningRateWarmup(1), callbacks.CosineAnnealing(2)],
+        }
         return train_ours(
-            strategy, mlp, some_data(32), fit=arguments, optimizer=scaled, loss=lambda: "mse", jit_compile=lambda: jit
+            strategy,
+            mlp,
+            some_data(32),
+            fit=arguments,
+            optimizer=scaled,
+            loss=lambda: "mse",
+            jit_compile=lambda: jit,
         )
 
     assert_same_training([fit(make, sparsity=0.5), fit(LARS)], 1e-6)
-    sparse = [fit(make, jit, rampup=(0.5,), rampup_steps=2, dense_below=10, flush_momentum=True) for jit in (True, False)]
+    sparse = [
+        fit(make, jit, rampup=(0.5,), rampup_steps=2, dense_below=10, flush_momentum=True)
+        for jit in (True, False)
+    ]
     assert_same_training(sparse)
     assert_equal_on_all_ranks(strategy, sparse[0][0].get_weights())

@@ -48,18 +48,27 @@ OPTIMIZERS = {
         use_ema=True,
     ),
     "DGC, flushed": lambda: DGC(0.05, sparsity=0.5, rampup=(), dense_below=10, flush_momentum=True),
-    "DGC with LARS": lambda: DGC(0.05, 0.9, False, 0.5, (0.0,), 2, dense_below=10, trust_coefficient=0.1, weight_decay=0.01),
-    "DGC without correction": lambda: DGC(0.05, sparsity=0.5, rampup=(), dense_below=10, momentum_correction=False),
+    "DGC with LARS": lambda: DGC(
+        0.05, 0.9, False, 0.5, (0.0,), 2, dense_below=10, trust_coefficient=0.1, weight_decay=0.01
+    ),
+    "DGC without correction": lambda: DGC(
+        0.05, sparsity=0.5, rampup=(), dense_below=10, momentum_correction=False
+    ),
     "RMSpropToSGD": lambda: RMSpropToSGD(0.1, 0.8, 1e-3, 0.9, 1e-6),
     "Blend": lambda: Blend(sgd(), keras.optimizers.Adam(0.01)),
     "GlobalClip": lambda: GlobalClip(sgd(), global_clipnorm=0.1),
     "GradientAccumulation": lambda: GradientAccumulation(sgd(), 2),
-    "all at once": lambda: LossScaleOptimizer(GradientAccumulation(GlobalClip(LARS(0.1), clipnorm=0.1), 2)),
-    "LossScaleOptimizer": lambda: LossScaleOptimizer(sgd(), 1024.0, 3, min_scale=2.0, max_skipped_steps=7),
+    "all at once": lambda: LossScaleOptimizer(
+        GradientAccumulation(GlobalClip(LARS(0.1), clipnorm=0.1), 2)
+    ),
+    "LossScaleOptimizer": lambda: LossScaleOptimizer(
+        sgd(), 1024.0, 3, min_scale=2.0, max_skipped_steps=7
+    ),
 }
 
 
-# LARS is in two other cases; the rest are in test_blend.py, test_gradient_accumulation.py and test_mixed_precision.py.
+# LARS is in two other cases; the rest are in test_blend.py, test_gradient_accumulation.py and
+# test_mixed_precision.py.
 ON_RANKS_ELSEWHERE = ("LARS", "Blend", "GradientAccumulation", "LossScaleOptimizer")
 # Each class once.
 IN_HALF_PRECISION = ("DGC, all arguments", "RMSpropToSGD", "Blend", "all at once")
@@ -123,7 +132,9 @@ def test_a_rate_that_follows_a_schedule(name):
     for number in range(4):
         apply(scheduled, some_gradients(variables, number), variables)
     assert np.isfinite(variables[0].numpy()).all()
-    assert float(keras.optimizers.schedules.deserialize(scheduled.get_config()["learning_rate"])(2)) == pytest.approx(0.1)
+    assert float(
+        keras.optimizers.schedules.deserialize(scheduled.get_config()["learning_rate"])(2)
+    ) == pytest.approx(0.1)
 
 
 def test_an_optimizer_that_has_trained_elsewhere_is_refused():
@@ -145,13 +156,21 @@ def test_on_ranks():
 def check_equal_to_one_process():
     strategy = HierarchicalStrategy()
     for name, optimizer in OPTIMIZERS.items():
-        # With several ranks each has the largest elements of its own, so that only the dense ones are those of one process.
+        # With several ranks each has the largest elements of its own, so that only the dense ones
+        # are those of one process.
         if name in ON_RANKS_ELSEWHERE or (name.startswith("DGC") and strategy.size > 1):
             continue
         results = train(
-            strategy, mlp, some_data(rows=40), fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=lambda: "mse"
+            strategy,
+            mlp,
+            some_data(rows=40),
+            fit={"batch_size": 8, "epochs": 2},
+            optimizer=optimizer,
+            loss=lambda: "mse",
         )
-        assert_same_training(results, 2e-4 if "float16" in str(results[0][0].optimizer.get_config()) else 1e-5)
+        assert_same_training(
+            results, 2e-4 if "float16" in str(results[0][0].optimizer.get_config()) else 1e-5
+        )
 
 
 def check_half_precision_learns_and_is_equal_on_all_ranks():
@@ -159,7 +178,8 @@ def check_half_precision_learns_and_is_equal_on_all_ranks():
     mixed_precision.set_global_policy("mixed_float16")
     x, y = some_data(rows=64)
     for name in IN_HALF_PRECISION:
-        optimizer = OPTIMIZERS[name]()  # outside of the scope, where Keras 3 remembers another strategy
+        # Outside of the scope, where Keras 3 remembers another strategy.
+        optimizer = OPTIMIZERS[name]()
         with strategy.scope():
             model = mlp()
             model.compile(optimizer, "mse")

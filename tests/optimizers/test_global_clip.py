@@ -26,7 +26,10 @@ def test_in_one_replica_it_is_keras_own_clipping(kind):
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_clipping_follows_the_all_reduce():
-    """Gradients +10 and -9: of norm 1 after the all-reduce. Clipped before, they would be +1 and -1."""
+    """Gradients +10 and -9: of norm 1 after the all-reduce.
+
+    Clipped before, they would be +1 and -1.
+    """
     strategy = HierarchicalStrategy()
     with strategy.scope():
         w, optimizer = tf.Variable(0.0), GlobalClip(keras.optimizers.SGD(1.0), global_clipnorm=1.0)
@@ -50,14 +53,22 @@ def test_clipping_follows_the_all_reduce():
 @pytest.mark.parametrize(
     ("make", "facts", "hint"),
     [
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1)), {"clipnorm": None, "global_clipnorm": None}, ""),
+        (
+            lambda: GlobalClip(keras.optimizers.SGD(0.1)),
+            {"clipnorm": None, "global_clipnorm": None},
+            "",
+        ),
         (
             lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=1.0, global_clipnorm=1.0),
             {"clipnorm": 1.0, "global_clipnorm": 1.0},
             "",
         ),
         (lambda: GlobalClip(keras.optimizers.SGD(0.1), clipnorm=0.0), {"clipnorm": 0.0}, ""),
-        (lambda: GlobalClip(keras.optimizers.SGD(0.1, clipnorm=1.0), clipnorm=1.0), {"optimizer": "SGD"}, ""),
+        (
+            lambda: GlobalClip(keras.optimizers.SGD(0.1, clipnorm=1.0), clipnorm=1.0),
+            {"optimizer": "SGD"},
+            "",
+        ),
         (lambda: GlobalClip("sgd", clipnorm=1.0), {"optimizer": "sgd"}, ""),
         (
             lambda: GlobalClip(GradientAccumulation(keras.optimizers.SGD(0.1), 2), clipnorm=1.0),

@@ -24,10 +24,12 @@ def accumulating(steps):
 
 @on_ranks(*LAYOUTS)
 def test_equals_one_process():
-    """Batches left over at the end of an epoch are carried on; a short last batch counts as one (keras#20582).
+    """Batches left over at the end of an epoch are carried on.
 
-    Of 50 samples the last batch has 2, so some replicas have none: it is carried on in the first epoch, and
-    ends an update in the second.
+    A short last batch counts as one (keras#20582).
+
+    Of 50 samples the last batch has 2, so some replicas have none: it is carried on in the first
+    epoch, and ends an update in the second.
     """
     strategy = HierarchicalStrategy()
     adam = lambda steps: GradientAccumulation(keras.optimizers.Adam(0.01), steps)  # noqa: E731
@@ -84,7 +86,8 @@ def test_the_number_can_be_changed_without_a_new_trace():
     optimizer.steps.assign(2)  # three are there already: the mean is that of four
     assert run(1) == (-5.0, 5)
     assert len(traces) == 1
-    assert optimizer.get_config()["steps"] == 2  # what it began with: the number of now is saved with the variables
+    # What it began with: the number of now is saved with the variables.
+    assert optimizer.get_config()["steps"] == 2
 
 
 def test_an_exclusion_reaches_the_other_optimizer():
@@ -115,7 +118,10 @@ def test_non_finite_gradients_do_not_persist():
             lambda: GradientAccumulation(GradientAccumulation(keras.optimizers.SGD(0.1), 2), 2),
             {"optimizer": "GradientAccumulation"},
         ),
-        (lambda: GradientAccumulation(LossScaleOptimizer(keras.optimizers.SGD(0.1)), 2), {"optimizer": "LossScaleOptimizer"}),
+        (
+            lambda: GradientAccumulation(LossScaleOptimizer(keras.optimizers.SGD(0.1)), 2),
+            {"optimizer": "LossScaleOptimizer"},
+        ),
     ],
 )
 def test_wrong_arguments(make, facts):

@@ -29,7 +29,14 @@ def reference(weights, steps, rate, m, beta, eta, epsilon, nesterov):
 def test_matches_the_reference(nesterov):
     variables = some_variables()
     before = [v.numpy() for v in variables]
-    optimizer = LARS(0.5, momentum=0.9, weight_decay=0.01, trust_coefficient=0.02, epsilon=1e-3, nesterov=nesterov)
+    optimizer = LARS(
+        0.5,
+        momentum=0.9,
+        weight_decay=0.01,
+        trust_coefficient=0.02,
+        epsilon=1e-3,
+        nesterov=nesterov,
+    )
     steps = [some_gradients(variables, step) for step in range(6)]
     for gradients in steps:
         apply(optimizer, gradients, variables)
@@ -52,7 +59,9 @@ def plain_momentum(weights, steps, rate, nesterov):
 
 
 def test_golden_steps():
-    """Worked out by hand: |w| = 5, |g| = 10, so lambda = 0.1 * 5 / 10; then the norm of w changes."""
+    """Worked out by hand: |w| = 5, |g| = 10, so lambda = 0.1 * 5 / 10; then the norm of w
+    changes.
+    """
     w = tf.Variable([3.0, 4.0], name="kernel")
     optimizer = LARS(1.0, momentum=0.5, weight_decay=0.0, trust_coefficient=0.1, epsilon=0.0)
     expected, v = np.array([3.0, 4.0]), np.zeros(2)
@@ -76,7 +85,9 @@ def test_without_trust_it_is_momentum_to_the_bit(nesterov):
 
 
 def test_a_layer_that_is_zero_learns():
-    """The trust ratio of a kernel of zeros would be 0 for ever (so it was in several implementations)."""
+    """The trust ratio of a kernel of zeros would be 0 for ever (so it was in several
+    implementations).
+    """
     w = tf.Variable(tf.zeros([2, 2]), name="kernel")
     apply(LARS(1.0, momentum=0.0), [tf.ones([2, 2])], [w])
     assert (w.numpy() < 0).all()
@@ -102,7 +113,11 @@ def test_multipliers_of_the_decay():
 def test_exclusion_of_nothing_and_of_more():
     for excluded, adapted in (((), True), (["kernel"], False)):
         w = tf.Variable([3.0, 4.0], name="kernel")
-        apply(LARS(1.0, 0.0, 0.0, 0.1, exclude_from_layer_adaptation=excluded), [tf.constant([0.0, 2.0])], [w])
+        apply(
+            LARS(1.0, 0.0, 0.0, 0.1, exclude_from_layer_adaptation=excluded),
+            [tf.constant([0.0, 2.0])],
+            [w],
+        )
         np.testing.assert_allclose(w.numpy(), [3.0, 3.5] if adapted else [3.0, 2.0], rtol=1e-6)
 
 
@@ -174,7 +189,11 @@ def test_default_exclusions(path, found):
 
 def test_the_first_pattern_counts():
     lars = LARS(weight_decay=1.0, weight_decay_multipliers={"stem": 0.5, "kernel$": 2.0})
-    assert [lars._rule(path)[1] for path in ("stem/kernel", "head/kernel", "head/dense")] == [0.5, 2.0, 1.0]
+    assert [lars._rule(path)[1] for path in ("stem/kernel", "head/kernel", "head/dense")] == [
+        0.5,
+        2.0,
+        1.0,
+    ]
 
 
 def test_an_exclusion_that_would_do_nothing_is_refused():

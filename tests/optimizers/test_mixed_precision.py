@@ -34,7 +34,13 @@ def fit(strategy, optimizer, bad_samples=(), batches=4):
     initializer = keras.initializers.GlorotUniform(seed=1)
     with strategy.scope():
         hidden = keras.layers.Dense(3, kernel_initializer=initializer)
-        model = keras.Sequential([keras.Input((4,)), hidden, keras.layers.Dense(1, kernel_initializer="ones", dtype="float32")])
+        model = keras.Sequential(
+            [
+                keras.Input((4,)),
+                hidden,
+                keras.layers.Dense(1, kernel_initializer="ones", dtype="float32"),
+            ]
+        )
         model.compile(optimizer(), "mse")
     model.fit(x, y, batch_size=16, shuffle=False, verbose=0)
     return model
@@ -58,8 +64,12 @@ def a_scaled_loss_gives_the_same_steps(strategy):
 
 @check
 def an_infinity_on_any_replica_makes_all_skip(strategy):
-    """Samples 16 to 31 are the second batch; its first sample is the first replica's, its last one the last replica's."""
-    first, last = (fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[row]) for row in (16, 31))
+    """Samples 16 to 31 are the second batch; its first sample is the first replica's, its last one
+    the last replica's.
+    """
+    first, last = (
+        fit(strategy, lambda: LossScaleOptimizer(sgd()), bad_samples=[row]) for row in (16, 31)
+    )
     assert all(np.isfinite(weight).all() for weight in first.get_weights())
     assert_same_weights(last, first)
     for model in (first, last):
@@ -71,10 +81,17 @@ def an_infinity_on_any_replica_makes_all_skip(strategy):
 @check
 def a_skipped_step_leaves_residuals_and_accumulators_unchanged(strategy):
     for wrap, name in (
-        (lambda: DGC(0.1, sparsity=0.5 if strategy.size == 1 else 0.6, rampup=(), dense_below=0), "residual"),
+        (
+            lambda: DGC(0.1, sparsity=0.5 if strategy.size == 1 else 0.6, rampup=(), dense_below=0),
+            "residual",
+        ),
         (lambda: GradientAccumulation(sgd(), 8), "accumulated"),
     ):
-        model = fit(strategy, lambda wrap=wrap: LossScaleOptimizer(wrap(), dynamic_growth_steps=100), batches=1)
+        model = fit(
+            strategy,
+            lambda wrap=wrap: LossScaleOptimizer(wrap(), dynamic_growth_steps=100),
+            batches=1,
+        )
         inner = model.optimizer.inner_optimizer
         variable = model.trainable_variables[0]
         before, weights = inner.slot(name, variable).numpy(), model.get_weights()
@@ -89,7 +106,9 @@ def a_skipped_step_leaves_residuals_and_accumulators_unchanged(strategy):
 
 
 class BatchMean(keras.layers.Layer):
-    """Adds a part of the samples' mean, which is NaN where there are none, and so is the gradient of the part."""
+    """Adds a part of the samples' mean, which is NaN where there are none, and so is the gradient
+    of the part.
+    """
 
     def build(self, shape):
         self.part = self.add_weight(name="part", shape=(), initializer="ones")
@@ -102,13 +121,21 @@ class BatchMean(keras.layers.Layer):
 def an_empty_shard_is_no_reason_to_skip(strategy):
     """The gradients that are accumulated for a later all-reduce must be free of its NaN."""
     x = np.random.default_rng(0).normal(size=(17, 4)).astype("float32")
-    for inner in (lambda: GradientAccumulation(sgd(), 2), lambda: DGC(0.01, sparsity=0.6, rampup=(), dense_below=0)):
-        keras.utils.set_random_seed(1)  # from some weights it would diverge, and be infinite rightly
+    for inner in (
+        lambda: GradientAccumulation(sgd(), 2),
+        lambda: DGC(0.01, sparsity=0.6, rampup=(), dense_below=0),
+    ):
+        # From some weights it would diverge, and be infinite rightly.
+        keras.utils.set_random_seed(1)
         with strategy.scope():
             layers = [keras.layers.Dense(3), BatchMean(), keras.layers.Dense(1)]
             model = keras.Sequential([keras.Input((4,)), *layers])
-            model.compile(LossScaleOptimizer(inner(), dynamic_growth_steps=100), lambda t, p: tf.reduce_mean(tf.square(t - p)))
-        model.fit(x, x.sum(1, keepdims=True), batch_size=16, epochs=2, shuffle=False, verbose=0)  # the second batch has one sample
+            model.compile(
+                LossScaleOptimizer(inner(), dynamic_growth_steps=100),
+                lambda t, p: tf.reduce_mean(tf.square(t - p)),
+            )
+        # The second batch has one sample.
+        model.fit(x, x.sum(1, keepdims=True), batch_size=16, epochs=2, shuffle=False, verbose=0)
         assert model.optimizer.scale == 2.0**15
         assert all(np.isfinite(weight).all() for weight in model.get_weights())
 
@@ -132,7 +159,9 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
     x = np.ones((64, 4), "float32")
     x[63] = np.nan
     with strategy.scope():
-        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="ones")]
+        )
         model.compile(sgd(), "mse")
     before = model.get_weights()
     with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps=50"):
@@ -147,7 +176,10 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
 def test_in_every_layout():
     strategy = HierarchicalStrategy()
     # What optimizers do by themselves is the same on every backend.
-    together = (an_infinity_on_any_replica_makes_all_skip, a_scale_that_only_falls_ends_with_an_error_on_every_rank)
+    together = (
+        an_infinity_on_any_replica_makes_all_skip,
+        a_scale_that_only_falls_ends_with_an_error_on_every_rank,
+    )
     for function in CHECKS if strategy.num_replicas_in_sync == 2 else together:
         try:
             function(strategy)
@@ -158,7 +190,10 @@ def test_in_every_layout():
 
 
 def test_the_scale_rises_and_falls():
-    w, optimizer = tf.Variable(0.0), LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0)
+    w, optimizer = (
+        tf.Variable(0.0),
+        LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0),
+    )
     scales = []
     for gradient in (1.0, 1.0, 1.0, np.inf, np.inf, np.inf, np.inf, 1.0, 1.0):
         optimizer.apply_gradients([(tf.constant(gradient), w)])
@@ -168,14 +203,22 @@ def test_the_scale_rises_and_falls():
 
 def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     factors = []
-    monkeypatch.setattr(StepRunner, "rescale_residuals", lambda self, factor: factors.append(float(factor)))
-    weight, optimizer = tf.Variable(1.0), LossScaleOptimizer(sgd(), initial_scale=8, dynamic_growth_steps=2)
+    monkeypatch.setattr(
+        StepRunner, "rescale_residuals", lambda self, factor: factors.append(float(factor))
+    )
+    weight, optimizer = (
+        tf.Variable(1.0),
+        LossScaleOptimizer(sgd(), initial_scale=8, dynamic_growth_steps=2),
+    )
     optimizer.build([weight])
     for gradient in (np.inf, 1.0, 1.0):
         optimizer.apply_gradients([(tf.constant(gradient), weight)])
-    assert factors == ([0.5, 1, 2] if KERAS_3 else [])  # Keras 2 divides gradients before they are compressed
+    # Keras 2 divides gradients before they are compressed.
+    assert factors == ([0.5, 1, 2] if KERAS_3 else [])
     factors.clear()
-    LossScaleOptimizer(GradientAccumulation(sgd(), 2)).apply_gradients([(tf.constant(np.inf), weight)])
+    LossScaleOptimizer(GradientAccumulation(sgd(), 2)).apply_gradients(
+        [(tf.constant(np.inf), weight)]
+    )
     assert factors == []  # and so does accumulation
 
 
@@ -198,7 +241,10 @@ def test_keras_own_file_is_read(tmp_path):
             again.compile(sgd(), "mse")
         again.fit(np.ones((8, 4)), np.ones((8, 1)), verbose=0)
         again.save(tmp_path / "ours.keras")
-        assert keras.models.load_model(tmp_path / "ours.keras").optimizer.inner_optimizer.momentum == 0.9
+        assert (
+            keras.models.load_model(tmp_path / "ours.keras").optimizer.inner_optimizer.momentum
+            == 0.9
+        )
     finally:
         mixed_precision.set_global_policy("float32")
 
@@ -206,12 +252,36 @@ def test_keras_own_file_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("make", "kind", "facts"),
     [
-        (lambda: mixed_precision.set_global_policy("float16"), InvalidArgumentError, {"policy": "float16"}),
-        (lambda: LossScaleOptimizer(sgd(), initial_scale=0.0), InvalidArgumentError, {"initial_scale": 0.0}),
-        (lambda: LossScaleOptimizer(sgd(), dynamic_growth_steps=0), InvalidArgumentError, {"dynamic_growth_steps": 0}),
-        (lambda: LossScaleOptimizer(sgd(), min_scale=-1.0), InvalidArgumentError, {"min_scale": -1.0}),
-        (lambda: LossScaleOptimizer(sgd(), max_skipped_steps=0), InvalidArgumentError, {"max_skipped_steps": 0}),
-        (lambda: LossScaleOptimizer(LossScaleOptimizer(sgd())), UnsupportedError, {"inner_optimizer": "LossScaleOptimizer"}),
+        (
+            lambda: mixed_precision.set_global_policy("float16"),
+            InvalidArgumentError,
+            {"policy": "float16"},
+        ),
+        (
+            lambda: LossScaleOptimizer(sgd(), initial_scale=0.0),
+            InvalidArgumentError,
+            {"initial_scale": 0.0},
+        ),
+        (
+            lambda: LossScaleOptimizer(sgd(), dynamic_growth_steps=0),
+            InvalidArgumentError,
+            {"dynamic_growth_steps": 0},
+        ),
+        (
+            lambda: LossScaleOptimizer(sgd(), min_scale=-1.0),
+            InvalidArgumentError,
+            {"min_scale": -1.0},
+        ),
+        (
+            lambda: LossScaleOptimizer(sgd(), max_skipped_steps=0),
+            InvalidArgumentError,
+            {"max_skipped_steps": 0},
+        ),
+        (
+            lambda: LossScaleOptimizer(LossScaleOptimizer(sgd())),
+            UnsupportedError,
+            {"inner_optimizer": "LossScaleOptimizer"},
+        ),
     ],
 )
 def test_wrong_arguments(make, kind, facts):

@@ -19,7 +19,9 @@ def test_values_are_subtracted_at_flat_indices(shape):
 
 def test_taking_elements_does_not_make_later_reads_copy():
     residual = Residual(tf.Variable(tf.range(60.0)), tf.Variable(tf.ones(60)), 2.0)
-    sent = tf.function(lambda: residual.take(tf.constant([3, 5]), tf.constant(True), tf.float32), autograph=False)()
+    sent = tf.function(
+        lambda: residual.take(tf.constant([3, 5]), tf.constant(True), tf.float32), autograph=False
+    )()
     assert sent.numpy().tolist() == [5, 7]
     assert is_read_without_a_copy(residual.values)
     assert is_read_without_a_copy(residual.velocity)

@@ -23,18 +23,35 @@ def test_matches_the_reference():
     variables = some_variables()
     before = [v.numpy() for v in variables]
     optimizer = RMSpropToSGD(0.05, momentum=0.8, rmsprop_rate=1e-3, rho=0.9, epsilon=1e-6)
-    steps, shares = [some_gradients(variables, step) for step in range(5)], [0.0, 0.1, 0.5, 0.9, 1.0]
+    steps, shares = (
+        [some_gradients(variables, step) for step in range(5)],
+        [0.0, 0.1, 0.5, 0.9, 1.0],
+    )
     for gradients, share in zip(steps, shares, strict=True):
         optimizer.sgd_share.assign(share)
         apply(optimizer, gradients, variables)
     for index, variable in enumerate(variables):
-        expected = reference(before[index], [step[index].numpy() for step in steps], shares, 0.05, 0.8, 1e-3, 0.9, 1e-6)
+        expected = reference(
+            before[index],
+            [step[index].numpy() for step in steps],
+            shares,
+            0.05,
+            0.8,
+            1e-3,
+            0.9,
+            1e-6,
+        )
         np.testing.assert_allclose(variable.numpy(), expected, rtol=1e-5, atol=1e-6)
 
 
 def test_golden_steps():
-    """Worked out by hand, without momentum: sqrt(m) = 1, 1, 1 for g = 1 after a first step with rho = 0."""
-    w, optimizer = tf.Variable(0.0), RMSpropToSGD(0.5, momentum=0.0, rmsprop_rate=0.25, rho=0.0, epsilon=1e-12)
+    """Worked out by hand, without momentum: sqrt(m) = 1, 1, 1 for g = 1 after a first step with rho
+    = 0.
+    """
+    w, optimizer = (
+        tf.Variable(0.0),
+        RMSpropToSGD(0.5, momentum=0.0, rmsprop_rate=0.25, rho=0.0, epsilon=1e-12),
+    )
     found = []
     for share in (0.0, 0.25, 0.5, 0.75, 1.0):
         optimizer.sgd_share.assign(share)
@@ -56,7 +73,9 @@ def test_with_the_whole_share_it_is_momentum_sgd():
 
 
 def test_a_rate_that_rises_moves_sgd_alone():
-    """In one velocity, divided by the rate, what RMSprop has left there would be multiplied by a hundred thousand."""
+    """In one velocity, divided by the rate, what RMSprop has left there would be multiplied by a
+    hundred thousand.
+    """
     w, optimizer = tf.Variable(0.0), RMSpropToSGD(1e-6, rho=0.0)
     for rate in (1e-6, 1e-6, 0.1):
         optimizer.learning_rate = rate
@@ -67,7 +86,11 @@ def test_a_rate_that_rises_moves_sgd_alone():
 
 def test_slices_and_a_rate_of_zero():
     w, optimizer = tf.Variable(tf.ones([4, 2])), RMSpropToSGD(0.5)
-    apply(optimizer, [tf.IndexedSlices(tf.constant([[1.0, 2.0]]), tf.constant([2]), tf.constant([4, 2]))], [w])
+    apply(
+        optimizer,
+        [tf.IndexedSlices(tf.constant([[1.0, 2.0]]), tf.constant([2]), tf.constant([4, 2]))],
+        [w],
+    )
     changed = w.numpy()
     assert (changed[2] < 1).all()
     assert (changed[[0, 1, 3]] == 1).all()
@@ -77,7 +100,14 @@ def test_slices_and_a_rate_of_zero():
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"momentum": 1.0}, {"rmsprop_rate": 0.0}, {"rho": -0.1}, {"epsilon": 0.0}, {"learning_rate": 1}]
+    "arguments",
+    [
+        {"momentum": 1.0},
+        {"rmsprop_rate": 0.0},
+        {"rho": -0.1},
+        {"epsilon": 0.0},
+        {"learning_rate": 1},
+    ],
 )
 def test_wrong_arguments(arguments):
     with refused(InvalidArgumentError, **arguments):

@@ -11,7 +11,9 @@ from tfdist.optimizers.selection import join, sample_of, select, select_padded, 
 
 def chosen(values, density, offset=0, sparsity=None):
     values = np.asarray(values, np.float32)
-    return select(tf.constant(values), tf.constant(density), sparsity or 1 - density, tf.constant(offset)).numpy()
+    return select(
+        tf.constant(values), tf.constant(density), sparsity or 1 - density, tf.constant(offset)
+    ).numpy()
 
 
 @pytest.mark.parametrize("density", [0.001, 0.01, 0.25])
@@ -28,7 +30,8 @@ def test_about_as_many_as_were_asked_for_and_the_largest(density, offset):
 def test_a_sample_that_misleads_does_not_send_more_than_was_asked_for():
     values = np.ones(100_000)
     values[::1001] = 0.5
-    assert chosen(values, 0.001).size in (100, 101)  # all are equal: the threshold lets everything through
+    # All are equal: the threshold lets everything through.
+    assert chosen(values, 0.001).size in (100, 101)
 
 
 def test_every_position_is_sampled_in_turn():
@@ -55,13 +58,21 @@ def test_nan_is_sent():
     assert chosen([np.nan] * 50, 0.1).size == 5
 
 
-@given(st.lists(st.lists(st.integers(0, 9), unique=True, max_size=10), min_size=1, max_size=4), st.booleans())
+@given(
+    st.lists(st.lists(st.integers(0, 9), unique=True, max_size=10), min_size=1, max_size=4),
+    st.booleans(),
+)
 @settings(deadline=None, max_examples=30)
 def test_message_round_trip(indices, half):
-    """Also several that follow one another, as from several ranks, and with arrays from which nothing is sent."""
+    """Also several that follow one another, as from several ranks, and with arrays from which
+    nothing is sent.
+    """
     lengths = [10] * len(indices)
     dtype = tf.float16 if half else tf.float32
-    pairs = [(tf.constant(sorted(each), tf.int32), tf.cast(tf.constant(each, tf.float32) / 8, dtype)) for each in indices]
+    pairs = [
+        (tf.constant(sorted(each), tf.int32), tf.cast(tf.constant(each, tf.float32) / 8, dtype))
+        for each in indices
+    ]
     message = join(pairs, lengths)
     assert message.shape[1] == dtype.size + 4
     received = split(tf.concat([message, message], 0), dtype, lengths)
@@ -90,8 +101,12 @@ def test_a_sample_fits_into_the_array(length, sparsity):
 def test_the_padded_selection_is_the_same(density, offset):
     normal = np.random.default_rng(offset).normal(size=100_000).astype("float32")
     for values in (normal, normal.round(), normal * (normal > 3.5), 0 * normal):
-        indices, is_selected = select_padded(tf.constant(values), tf.constant(density), 1 - density, tf.constant(offset, tf.int64))
+        indices, is_selected = select_padded(
+            tf.constant(values), tf.constant(density), 1 - density, tf.constant(offset, tf.int64)
+        )
         assert sorted(indices[is_selected].numpy()) == sorted(chosen(values, density, offset))
     normal[5] = np.nan
-    indices, is_selected = select_padded(tf.constant(normal), tf.constant(density), 1 - density, tf.constant(offset, tf.int64))
+    indices, is_selected = select_padded(
+        tf.constant(normal), tf.constant(density), 1 - density, tf.constant(offset, tf.int64)
+    )
     assert 5 in indices[is_selected].numpy()

@@ -15,7 +15,9 @@ L = keras.layers
 
 
 def uneven():
-    """One layer takes far longer than all others together, and has fewer parameters than the last."""
+    """One layer takes far longer than all others together, and has fewer parameters than the
+    last.
+    """
     inputs = keras.Input((64, 64, 4))
     x = L.ReLU()(L.Conv2D(64, 7, padding="same")(L.ReLU()(inputs)))
     x = L.GlobalAveragePooling2D()(x)
@@ -73,6 +75,8 @@ def test_layers_that_cannot_be_cut():
     with refused(UnsupportedError, layer="twice", stages=(0, 1)):
         cut(model, [0, 2])
     cut(model, [0, 3])
-    recurrent = keras.Sequential([keras.Input((3, 2), batch_size=4), L.LSTM(2, stateful=True, name="keeps"), L.Dense(1)])
+    recurrent = keras.Sequential(
+        [keras.Input((3, 2), batch_size=4), L.LSTM(2, stateful=True, name="keeps"), L.Dense(1)]
+    )
     with refused(UnsupportedError, layer="keeps", stateful=True):
         cut(recurrent, [0, 1])

@@ -1,4 +1,6 @@
-"""Pipelines with accumulation, clipping, weight averages, sharding, compression, DGC, checkpoints and rollback."""
+"""Pipelines with accumulation, clipping, weight averages, sharding, compression, DGC, checkpoints
+and rollback.
+"""
 
 import os
 import signal
@@ -36,7 +38,11 @@ INTERLEAVED = [each[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for e
 def staged(strategy, optimizer, schedule="1f1b", balance=(1, 1), build=tanh_chain, **options):
     count = {"microbatches": 1} if schedule in ("gpipe", "1f1b") else {"async_microbatches": 2}
     with strategy.scope():
-        return compiled(PipelineModel(build(sum(balance)), None, schedule, balance=list(balance), **count), optimizer(), **options)
+        return compiled(
+            PipelineModel(build(sum(balance)), None, schedule, balance=list(balance), **count),
+            optimizer(),
+            **options,
+        )
 
 
 def trained(model, *callbacks, data=DATA, **arguments):
@@ -51,11 +57,15 @@ class Interrupt(keras.callbacks.Callback):
 
 
 def resumed(model, second=None, folder="checkpoints"):
-    """The weights after an error in the fifth step, and a restart from the checkpoint within that epoch."""
+    """The weights after an error in the fifth step, and a restart from the checkpoint within that
+    epoch.
+    """
     with pytest.raises(InterruptedError):
         trained(model, CheckpointAndResume(folder, every_steps=3), Interrupt())
     steps = []
-    note = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: steps.append(batch))
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_begin=lambda batch, logs: steps.append(batch)
+    )
     weights = trained(second or model, CheckpointAndResume(folder, every_steps=3), note)
     assert steps[0] in (3, 4)
     return weights
@@ -70,9 +80,15 @@ def tied(layers):
 def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():
     def optimizer():
         options = {"global_clipnorm": 0.3, "use_ema": True, "ema_momentum": 0.5}
-        return sgd(gradient_accumulation_steps=2, **options) if KERAS_3 else GradientAccumulation(sgd(**options), 2)
+        return (
+            sgd(gradient_accumulation_steps=2, **options)
+            if KERAS_3
+            else GradientAccumulation(sgd(**options), 2)
+        )
 
-    expected = once("accumulated and clipped", lambda: trained(compiled(tanh_chain(2), optimizer())))
+    expected = once(
+        "accumulated and clipped", lambda: trained(compiled(tanh_chain(2), optimizer()))
+    )
     assert_close(resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), optimizer)), expected)
 
 
@@ -84,12 +100,23 @@ class StateSize(keras.callbacks.Callback):
 @on_ranks(FOUR)
 def test_replicas_of_a_stage_shard_its_optimizer():
     def inner():
-        return GradientAccumulation(GlobalClip(sgd(use_ema=True, ema_momentum=0.5), global_clipnorm=0.3), 2)
+        return GradientAccumulation(
+            GlobalClip(sgd(use_ema=True, ema_momentum=0.5), global_clipnorm=0.3), 2
+        )
 
     data, state = some_data(35), StateSize()
-    expected = once("tied and clipped", lambda: trained(compiled(tied(4), inner()), data=data, batch_size=5))
+    expected = once(
+        "tied and clipped", lambda: trained(compiled(tied(4), inner()), data=data, batch_size=5)
+    )
     strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
-    model = staged(strategy, lambda: LossScaleOptimizer(inner(), 4.0, 3), "gpipe", (2, 2), tied, jit_compile=True)
+    model = staged(
+        strategy,
+        lambda: LossScaleOptimizer(inner(), 4.0, 3),
+        "gpipe",
+        (2, 2),
+        tied,
+        jit_compile=True,
+    )
     assert_close(trained(model, state, data=data, batch_size=5), expected)
     assert state.size == 42 + [36, 6, 6, 1][strategy.rank]  # all have that of the tied layer
     assert_close(resumed(staged(strategy, sgd, "stash")), drained(2, "stash", [(0, 3), (3, 7)] * 2))
@@ -105,7 +132,10 @@ def drained(stages, schedule, spans, data=INTERLEAVED):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_pipelines_shard_their_optimizer():
-    expected, state = once("two layers", lambda: trained(compiled(tanh_chain(2), sgd()))), StateSize()
+    expected, state = (
+        once("two layers", lambda: trained(compiled(tanh_chain(2), sgd()))),
+        StateSize(),
+    )
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
     assert_close(trained(staged(strategy, sgd), state), expected)
     assert strategy.extended.group.all_gather_stacked(np.array(state.size)).sum() == 49
@@ -120,16 +150,24 @@ def test_owners_of_the_optimizer_state_predict_the_weights():
     def adam():
         return GradientAccumulation(keras.optimizers.Adam(0.01, beta_2=0.99, epsilon=1e-4), 2)
 
-    strategy = tfdist.HierarchicalStrategy(pipelined=int(os.environ.get("OMPI_COMM_WORLD_SIZE", "2")) // 2, shard_optimizer=True)
-    assert_close(trained(staged(strategy, adam, "spectrain")), AccumulatingAdam(2, "spectrain", 4).trained(INTERLEAVED, 2))
-    assert_close(resumed(staged(strategy, sgd, "spectrain")), drained(2, "spectrain", [(0, 3), (3, 7)] * 2))
+    strategy = tfdist.HierarchicalStrategy(
+        pipelined=int(os.environ.get("OMPI_COMM_WORLD_SIZE", "2")) // 2, shard_optimizer=True
+    )
+    assert_close(
+        trained(staged(strategy, adam, "spectrain")),
+        AccumulatingAdam(2, "spectrain", 4).trained(INTERLEAVED, 2),
+    )
+    assert_close(
+        resumed(staged(strategy, sgd, "spectrain")), drained(2, "spectrain", [(0, 3), (3, 7)] * 2)
+    )
 
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_rollback_with_batches_in_flight():
     model = staged(tfdist.HierarchicalStrategy(pipelined=2), sgd, "spectrain", [1] * 4)
     start = model.model.get_weights()
-    # The last stage sees the first half of a batch in its own step, and the second half in the next.
+    # The last stage sees the first half of a batch in its own step, and the second half in the
+    # next.
     for sample, spans in ((7, [(3, 6), (6, 7)]), (16, [(0, 3), (5, 7)]), (27, [(0, 3)])):
         labels, rollback = DATA[1].copy(), RollbackOnDivergence(every_steps=3)
         labels[sample] = np.nan
@@ -141,28 +179,40 @@ def test_rollback_with_batches_in_flight():
 
 @on_ranks(FOUR)
 def test_dgc_within_a_stage_is_dgc_on_as_many_ranks():
-    """The run resumes with another cut, so a residual must move to the ranks that now have its layer."""
+    """The run resumes with another cut, so a residual must move to the ranks that now have its
+    layer.
+    """
 
     def optimizer():
         return DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5)
 
     strategy = tfdist.HierarchicalStrategy(pipelined=2)
-    found = resumed(staged(strategy, optimizer, balance=(1, 2)), staged(strategy, optimizer, balance=(2, 1)))
+    found = resumed(
+        staged(strategy, optimizer, balance=(1, 2)), staged(strategy, optimizer, balance=(2, 1))
+    )
     with refused(IncompatibleFeaturesError, tied_over_ranks=True, dgc="DGC"):
         trained(staged(strategy, optimizer, balance=(2, 2), build=tied))
     assert_close(found, once("DGC on two ranks", two_dgc_ranks))
 
 
 def two_dgc_ranks():
-    """DGC is linear after the selection, so two optimizers that update one model in turn are two ranks."""
+    """DGC is linear after the selection, so two optimizers that update one model in turn are two
+    ranks.
+    """
     model = tanh_chain(3)
     variables = model.trainable_variables
-    ranks = [DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5 / 2**0.5) for _ in range(2)]
+    ranks = [
+        DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5 / 2**0.5)
+        for _ in range(2)
+    ]
     for start in [*range(0, 28, 4)] * 2:
         gradients = []
         for rows in (slice(start, start + 2), slice(start + 2, start + 4)):
             with tf.GradientTape() as tape:
-                loss = (tf.reduce_mean((model(DATA[0][rows]) - DATA[1][rows]) ** 2) + tf.add_n(model.losses)) / 2
+                loss = (
+                    tf.reduce_mean((model(DATA[0][rows]) - DATA[1][rows]) ** 2)
+                    + tf.add_n(model.losses)
+                ) / 2
             gradients.append(tape.gradient(loss, variables))
         for optimizer, own in zip(ranks, gradients, strict=True):
             optimizer.apply_gradients(zip(own, variables, strict=True))
@@ -172,14 +222,20 @@ def two_dgc_ranks():
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_compression_keeps_a_residual_for_each_stage():
     ranks = int(os.environ["OMPI_COMM_WORLD_SIZE"]) // 2
-    with mock.patch.object(socket, "gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"):
+    with mock.patch.object(
+        socket, "gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"
+    ):
         strategy = tfdist.HierarchicalStrategy(pipelined=ranks, compression="int8")
     with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
         model = staged(strategy, sgd, "spectrain")
         found = trained(model, CheckpointAndResume("whole", every_steps=3))
         assert_close(resumed(staged(strategy, sgd, "spectrain")), found, 1e-7)
     exact = drained(2, "spectrain", [(0, 3), (3, 7)] * 2)
-    assert 1e-5 < max(np.abs(one - other).max() for one, other in zip(found, exact, strict=True)) < 0.01
+    assert (
+        1e-5
+        < max(np.abs(one - other).max() for one, other in zip(found, exact, strict=True))
+        < 0.01
+    )
 
 
 class Once(keras.callbacks.Callback):
@@ -198,10 +254,21 @@ def test_preemption_and_replay_with_a_batch_read_ahead():
     warnings.filterwarnings("ignore", "Your input ran out of data|These callbacks have attributes")
     model = staged(tfdist.HierarchicalStrategy(pipelined=True), sgd, "spectrain")
     unknown_length = tf.data.Dataset.from_tensor_slices(DATA).batch(4).filter(lambda x, y: True)
-    start, arguments = model.model.get_weights(), {"data": [unknown_length], "batch_size": None, "epochs": 1}
+    start, arguments = (
+        model.model.get_weights(),
+        {"data": [unknown_length], "batch_size": None, "epochs": 1},
+    )
     with pytest.raises(SystemExit):
-        trained(model, CheckpointAndResume("run"), Once(2, lambda logs: signal.raise_signal(signal.SIGUSR1)), **arguments)
-    assert_close(trained(model, CheckpointAndResume("run"), **arguments), drained(2, "spectrain", [(0, 3), (3, 7)], DATA))
+        trained(
+            model,
+            CheckpointAndResume("run"),
+            Once(2, lambda logs: signal.raise_signal(signal.SIGUSR1)),
+            **arguments,
+        )
+    assert_close(
+        trained(model, CheckpointAndResume("run"), **arguments),
+        drained(2, "spectrain", [(0, 3), (3, 7)], DATA),
+    )
     reset(model, start)
     rollback = RollbackOnDivergence(every_steps=4, skip_batches=False)
     found = trained(model, Once(5, lambda logs: logs.update(loss=np.nan)), rollback, **arguments)

@@ -1,4 +1,6 @@
-"""A pipeline trains a copy of the model: what a layer's config does not hold must be in the copy too."""
+"""A pipeline trains a copy of the model: what a layer's config does not hold must be in the copy
+too.
+"""
 
 import keras
 import numpy as np
@@ -22,7 +24,12 @@ class Block(L.Layer):
 
     def __init__(self, gain=1.0, **kwargs):
         super().__init__(**kwargs)
-        self.gain, self.first, self.second, self.dropout = gain, dense(6, 1), dense(6, 2), L.Dropout(0.5)
+        self.gain, self.first, self.second, self.dropout = (
+            gain,
+            dense(6, 1),
+            dense(6, 2),
+            L.Dropout(0.5),
+        )
 
     def build(self, shape):
         self.first.build(shape)
@@ -68,10 +75,14 @@ def test_frozen_weights_lora_and_changed_attributes():
     assert len(model.trainable_weights) == len(plain.trainable_weights)
     np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
     assert_close(model.unpipelined().get_weights(), plain.get_weights())
-    assert not {id(unwrap(each)) for each in model.weights} & {id(unwrap(each)) for each in model.unpipelined().weights}
+    assert not {id(unwrap(each)) for each in model.weights} & {
+        id(unwrap(each)) for each in model.unpipelined().weights
+    }
 
 
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable")
+@pytest.mark.skipif(
+    not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable"
+)
 def test_quantized_layers_and_seed_generators():
     plain, x = in_a_model(Block()), some_data(rows=4)[0]
     plain.layers[0].first.quantize("int8")
@@ -83,11 +94,17 @@ def test_quantized_layers_and_seed_generators():
 
 
 def test_adapted_layers():
-    lookup, normalization, x = L.IntegerLookup(output_mode="tf_idf"), L.Normalization(), np.array([[3, 5], [5, 8], [9, 5]])
+    lookup, normalization, x = (
+        L.IntegerLookup(output_mode="tf_idf"),
+        L.Normalization(),
+        np.array([[3, 5], [5, 8], [9, 5]]),
+    )
     lookup.adapt(x)
     normalization.adapt(lookup(x))
     plain = keras.Sequential([keras.Input((2,), dtype="int64"), lookup, normalization, dense(1, 1)])
-    np.testing.assert_allclose(PipelineModel(plain, TWO_STAGES, balance=[2, 1])(x), plain(x), atol=1e-6)
+    np.testing.assert_allclose(
+        PipelineModel(plain, TWO_STAGES, balance=[2, 1])(x), plain(x), atol=1e-6
+    )
 
 
 def test_nested_models_that_were_trained():
@@ -103,7 +120,11 @@ def test_nested_models_that_were_trained():
         def call(self, x):
             return self.inner(x)
 
-    data, base, head = some_data(rows=4), keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)]), Head()
+    data, base, head = (
+        some_data(rows=4),
+        keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)]),
+        Head(),
+    )
     for each in (base, head):
         fit(compiled(each), data, epochs=1)
     base.layers[0].trainable = False

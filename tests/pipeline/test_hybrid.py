@@ -45,7 +45,9 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
 
     def one_process():
         plain = compiled(chain())
-        return *weights_and_logs(plain, data, batch_size=16, validation_data=data), plain.predict(data[0], verbose=0)
+        return *weights_and_logs(plain, data, batch_size=16, validation_data=data), plain.predict(
+            data[0], verbose=0
+        )
 
     weights, expected, predicted = once("gpipe", one_process)
     assert_close(model.model.get_weights(), weights)
@@ -87,13 +89,18 @@ def with_statistics():
 
 @on_ranks(LAYOUTS[0])
 def test_samples_of_uneven_shards_weigh_the_same():
-    """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and 1."""
+    """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and
+    1.
+    """
 
     def trained(model):
         return [weights_and_logs(model, some_data(rows=rows), batch_size=4) for rows in (11, 9)]
 
     found = trained(pipelined(schedule="stash")[1])
-    expected = once("uneven shards", lambda: trained(compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))))
+    expected = once(
+        "uneven shards",
+        lambda: trained(compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))),
+    )
     for (weights, logs), (expected_weights, expected_logs) in zip(found, expected, strict=True):
         assert_close(weights, expected_weights)
         for name, values in expected_logs.items():
@@ -158,10 +165,17 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
     class Summing(keras.Sequential):
         def test_step(self, data):
             self(data[0])
-            return {"penalty": tf.distribute.get_replica_context().all_reduce("sum", sum(self.losses))}
+            return {
+                "penalty": tf.distribute.get_replica_context().all_reduce("sum", sum(self.losses))
+            }
 
     def penalty(wrap):
-        model = Summing([keras.Input((6,)), wrap(keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized()]))])
+        model = Summing(
+            [
+                keras.Input((6,)),
+                wrap(keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized()])),
+            ]
+        )
         model.compile()
         model.distribute_reduction_method = "first"  # Keras 2 would sum the replicas' logs
         return [model.evaluate(*some_data(rows=8), verbose=0, return_dict=True)["penalty"]]
@@ -179,13 +193,23 @@ def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
         model = compiled(PipelineModel(keras.Sequential(layers), 1, "gpipe", 1))
     x, y = some_data(rows=9)
     samples = tf.data.Dataset.from_tensor_slices((x, y))
-    fit(model, [samples.take(1).batch(8).concatenate(samples.skip(1).batch(8))], batch_size=None, epochs=1)
-    np.testing.assert_allclose(model.unpipelined().layers[0].moving_mean.numpy(), x[1:].mean(0), atol=1e-6)
+    fit(
+        model,
+        [samples.take(1).batch(8).concatenate(samples.skip(1).batch(8))],
+        batch_size=None,
+        epochs=1,
+    )
+    np.testing.assert_allclose(
+        model.unpipelined().layers[0].moving_mean.numpy(), x[1:].mean(0), atol=1e-6
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_not_compressed():
-    """Between hosts, gradients may be rounded; a variance that is rounded to 0 makes the loss infinite."""
+    """Between hosts, gradients may be rounded.
+
+    A variance that is rounded to 0 makes the loss infinite.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "gethostname", lambda: f"host{os.environ['OMPI_COMM_WORLD_RANK']}")
         strategy = tfdist.HierarchicalStrategy(pipelined=True, compression="int8")
@@ -193,14 +217,24 @@ def test_statistics_are_not_compressed():
     x[:, ::2] *= 0.01
     with strategy.scope():
         layers = [L.BatchNormalization(momentum=0.0), L.Dense(1, kernel_initializer="zeros")]
-        model = compiled(PipelineModel(keras.Sequential([keras.Input((4096,)), *layers]), 1, "gpipe", 1), keras.optimizers.SGD(0.0))
+        model = compiled(
+            PipelineModel(keras.Sequential([keras.Input((4096,)), *layers]), 1, "gpipe", 1),
+            keras.optimizers.SGD(0.0),
+        )
     fit(model, (x, x[:, :1]), batch_size=32, epochs=1)
-    variance = next(w for v, w in zip(model.model.variables, model.model.get_weights()) if "moving_variance" in v.name)
+    variance = next(
+        w
+        for v, w in zip(model.model.variables, model.model.get_weights())
+        if "moving_variance" in v.name
+    )
     np.testing.assert_allclose(variance, (x[:16].var(0) + x[16:].var(0)) / 2, rtol=1e-4, atol=1e-6)
 
 
 def check_a_strategy_of_several_replicas_is_refused():
-    with tfdist.HierarchicalStrategy().scope(), refused(UnsupportedError, strategy="HierarchicalStrategy", local_replicas=2):
+    with (
+        tfdist.HierarchicalStrategy().scope(),
+        refused(UnsupportedError, strategy="HierarchicalStrategy", local_replicas=2),
+    ):
         PipelineModel(chain(), 2)
     with (
         tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]).scope(),
@@ -227,6 +261,10 @@ def test_strategies_in_one_process():
 @on_ranks(LAYOUTS[0], timeout_s=90)
 def test_an_empty_shard_does_not_reach_batch_normalization():
     strategy, model = pipelined(with_statistics, "spectrain")
-    with pytest.raises(RankMismatchError) if strategy.is_chief else refused(InvalidArgumentError, local_batch_size=0):
+    with (
+        pytest.raises(RankMismatchError)
+        if strategy.is_chief
+        else refused(InvalidArgumentError, local_batch_size=0)
+    ):
         fit(model, some_data(rows=9), batch_size=8)
     assert all(np.isfinite(first_copy(unwrap(each)).numpy()).all() for each in model.model.weights)

@@ -13,7 +13,12 @@ L = keras.layers
 
 def text(**kwargs):
     vectorization = L.TextVectorization(vocabulary=["a"], **kwargs)
-    return [keras.Input((), dtype="string"), vectorization, L.Embedding(3, 2), L.GlobalAveragePooling1D()]
+    return [
+        keras.Input((), dtype="string"),
+        vectorization,
+        L.Embedding(3, 2),
+        L.GlobalAveragePooling1D(),
+    ]
 
 
 class Centered(L.Layer):
@@ -43,7 +48,13 @@ def centered(axis):
 )
 def test_layers_that_look_across_the_batch(layers, warnings):
     with logged() as lines:
-        PipelineModel(keras.Sequential([*layers(), L.Dense(1)]), devices=1, schedule="gpipe", microbatches=2, balance="parameters")
+        PipelineModel(
+            keras.Sequential([*layers(), L.Dense(1)]),
+            devices=1,
+            schedule="gpipe",
+            microbatches=2,
+            balance="parameters",
+        )
     assert len(lines) == warnings
 
 
@@ -52,23 +63,36 @@ def test_a_sum_that_a_layer_adds_only_in_a_replica(global_batch_size, warnings):
     class Penalized(L.Layer):
         def call(self, x):
             if tf.distribute.get_replica_context():
-                self.add_loss(tf.nn.compute_average_loss(x[:, 0], global_batch_size=global_batch_size))
+                self.add_loss(
+                    tf.nn.compute_average_loss(x[:, 0], global_batch_size=global_batch_size)
+                )
             return x
 
     with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
-        PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Penalized()]), 1, "gpipe", 2, "parameters")
+        PipelineModel(
+            keras.Sequential([keras.Input((2,)), L.Dense(2), Penalized()]),
+            1,
+            "gpipe",
+            2,
+            "parameters",
+        )
     assert sum("adds a sum" in line for line in lines) == warnings
 
 
 def test_the_check_leaves_no_trace_that_replicas_reuse():
-    has_strategy = tf.function(lambda x: 0 * x + float(tf.distribute.has_strategy()), input_signature=[tf.TensorSpec([None, 2])])
+    has_strategy = tf.function(
+        lambda x: 0 * x + float(tf.distribute.has_strategy()),
+        input_signature=[tf.TensorSpec([None, 2])],
+    )
 
     class Asking(L.Layer):
         def call(self, x):
             return has_strategy(x)
 
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
-        model = PipelineModel(keras.Sequential([keras.Input((2,)), L.Dense(2), Asking()]), 1, "gpipe", 2, "parameters")
+        model = PipelineModel(
+            keras.Sequential([keras.Input((2,)), L.Dense(2), Asking()]), 1, "gpipe", 2, "parameters"
+        )
     assert model.predict(tf.ones([1, 2]), verbose=0).tolist() == [[1, 1]]
 
 

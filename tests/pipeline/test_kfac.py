@@ -1,4 +1,6 @@
-"""K-FAC in pipelines: synchronous schedules against the plain model, asynchronous ones against NumPy."""
+"""K-FAC in pipelines: synchronous schedules against the plain model, asynchronous ones against
+NumPy.
+"""
 
 import os
 
@@ -9,7 +11,16 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import reference
-from tests.pipeline.test_combinations import DATA, FOUR, INTERLEAVED, resumed, staged, tied, trained, TWO
+from tests.pipeline.test_combinations import (
+    DATA,
+    FOUR,
+    INTERLEAVED,
+    resumed,
+    staged,
+    tied,
+    trained,
+    TWO,
+)
 from tests.pipeline.test_microbatches import Accumulating, pipeline
 from tests.pipeline.test_pipeline_model import assert_close, compiled
 from tests.pipeline.test_prediction import tanh_chain
@@ -24,7 +35,9 @@ DAMPING, KL_CLIP = 0.3, 0.003
 
 
 def kfac():
-    return KFAC(0.1, damping=DAMPING, factor_update_steps=2, inverse_update_steps=2, kl_clip=KL_CLIP)
+    return KFAC(
+        0.1, damping=DAMPING, factor_update_steps=2, inverse_update_steps=2, kl_clip=KL_CLIP
+    )
 
 
 def scaled():
@@ -41,15 +54,24 @@ class Positions(keras.layers.Layer):
 
 
 def of_all_blocks():
-    layers, words, twice = keras.layers, keras.Input((4,), dtype="int32"), dense(4, 3, activation="tanh")
-    x = layers.Reshape((2, 2, 3))(Positions()(layers.Embedding(9, 3, embeddings_initializer=init(1))(words)))
+    layers, words, twice = (
+        keras.layers,
+        keras.Input((4,), dtype="int32"),
+        dense(4, 3, activation="tanh"),
+    )
+    x = layers.Reshape((2, 2, 3))(
+        Positions()(layers.Embedding(9, 3, embeddings_initializer=init(1))(words))
+    )
     x = layers.Flatten()(layers.Conv2D(2, (1, 2), kernel_initializer=init(2))(x))
     return keras.Model(words, dense(1, 4)(twice(twice(x))))
 
 
 @on_ranks(Layout(1, 2))
 def test_uneven_microbatches_have_the_factors_of_their_batch():
-    given = {"data": (np.random.default_rng(0).integers(9, size=(15, 4), dtype="int32"), DATA[1][:15]), "batch_size": 5}
+    given = {
+        "data": (np.random.default_rng(0).integers(9, size=(15, 4), dtype="int32"), DATA[1][:15]),
+        "batch_size": 5,
+    }
     model = compiled(PipelineModel(of_all_blocks(), 2, "1f1b", 2, [6, 2], recompute=True), scaled())
     assert_close(trained(model, **given), trained(compiled(of_all_blocks(), kfac()), **given))
 
@@ -64,7 +86,10 @@ class Preconditioned(Accumulating):
     def backward(self, k, i):
         (inputs, outputs), _ = self.activations[k, i]
         self.calls[k].append(
-            (reference.with_one(inputs), len(inputs) * self.back[i] * (1 if self.is_last(k, 0) else 1 - outputs**2))
+            (
+                reference.with_one(inputs),
+                len(inputs) * self.back[i] * (1 if self.is_last(k, 0) else 1 - outputs**2),
+            )
         )
         super().backward(k, i)
 
@@ -72,16 +97,24 @@ class Preconditioned(Accumulating):
         self.pending[k].append(np.vstack(gradients))
         if len(self.pending[k]) == 2:
             gradient, self.pending[k] = np.mean(self.pending[k], 0), []
-            a, g = map(np.concatenate, zip(*(call for n, call in enumerate(self.calls[k]) if n % 4 < 2), strict=True))
+            a, g = map(
+                np.concatenate,
+                zip(*(call for n, call in enumerate(self.calls[k]) if n % 4 < 2), strict=True),
+            )
             ((left, right),) = reference.inverses([reference.factors(a, g, len(a))], DAMPING)
             change = left @ gradient @ right
-            change *= min(1, np.sqrt(KL_CLIP / self.stages / (self.rate**2 * (change * gradient).sum())))
+            change *= min(
+                1, np.sqrt(KL_CLIP / self.stages / (self.rate**2 * (change * gradient).sum()))
+            )
             super(Accumulating, self).update(k, i, [change[:-1], change[-1]])
 
 
 @on_ranks(Layout(1))
 def test_asynchronous_stages_divide_the_bound():
-    assert_close(trained(pipeline(3, "spectrain", 2, scaled())), Preconditioned(3, "spectrain").trained(DATA, 2))
+    assert_close(
+        trained(pipeline(3, "spectrain", 2, scaled())),
+        Preconditioned(3, "spectrain").trained(DATA, 2),
+    )
 
 
 @on_ranks(FOUR)
@@ -90,10 +123,18 @@ def test_sharded_stages_with_a_tied_layer_accumulation_and_xla():
         return LossScaleOptimizer(GradientAccumulation(kfac(), 2), 4.0, 3)
 
     given = {"data": some_data(35), "batch_size": 5}
-    expected = once("tied K-FAC", lambda: trained(compiled(tied(4), GradientAccumulation(kfac(), 2)), **given))
+    expected = once(
+        "tied K-FAC", lambda: trained(compiled(tied(4), GradientAccumulation(kfac(), 2)), **given)
+    )
     strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
-    assert_close(trained(staged(strategy, optimizer, "gpipe", (2, 2), tied, jit_compile=True), **given), expected)
-    assert_close(trained(staged(strategy, kfac, "spectrain")), Preconditioned(2, "spectrain").trained(INTERLEAVED, 2))
+    assert_close(
+        trained(staged(strategy, optimizer, "gpipe", (2, 2), tied, jit_compile=True), **given),
+        expected,
+    )
+    assert_close(
+        trained(staged(strategy, kfac, "spectrain")),
+        Preconditioned(2, "spectrain").trained(INTERLEAVED, 2),
+    )
 
 
 @on_ranks(TWO)
@@ -102,21 +143,32 @@ def test_resuming_over_ranks_of_which_the_first_has_no_factors():
         return keras.Sequential([keras.Input((6,)), keras.layers.PReLU(), dense(1, 1)])
 
     expected = once("K-FAC after PReLU", lambda: trained(compiled(build(2), kfac())))
-    assert_close(resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), kfac, build=build)), expected)
+    assert_close(
+        resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), kfac, build=build)), expected
+    )
 
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_sharded_pipelines_with_an_empty_shard():
-    expected = once("K-FAC of two layers", lambda: trained(compiled(tanh_chain(2), kfac()), data=some_data(9)))
+    expected = once(
+        "K-FAC of two layers", lambda: trained(compiled(tanh_chain(2), kfac()), data=some_data(9))
+    )
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
     assert_close(trained(staged(strategy, kfac), data=some_data(9)), expected)
 
 
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_local_steps_of_one_host_are_those_of_all_ranks():
-    options = {"pipelined": 2, "shard_optimizer": "hosts"} if os.environ["OMPI_COMM_WORLD_SIZE"] == "4" else {"pipelined": True}
+    options = (
+        {"pipelined": 2, "shard_optimizer": "hosts"}
+        if os.environ["OMPI_COMM_WORLD_SIZE"] == "4"
+        else {"pipelined": True}
+    )
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(7, scope="hosts"), **options)
-    assert_close(trained(staged(strategy, kfac, "spectrain")), Preconditioned(2, "spectrain").trained(INTERLEAVED, 2))
+    assert_close(
+        trained(staged(strategy, kfac, "spectrain")),
+        Preconditioned(2, "spectrain").trained(INTERLEAVED, 2),
+    )
 
 
 @on_ranks(Layout(1))

@@ -29,7 +29,9 @@ class Reversible(L.Layer):
 
     def build(self, shape):
         start = keras.initializers.RandomNormal(0, 0.5, seed=1)
-        self.table = self.add_weight(name="table", shape=(9, 4), initializer=start, regularizer=keras.regularizers.L2(0.01))
+        self.table = self.add_weight(
+            name="table", shape=(9, 4), initializer=start, regularizer=keras.regularizers.L2(0.01)
+        )
         self.built = True
 
     def call(self, x, reverse=False):
@@ -69,7 +71,10 @@ class Head(L.Layer):
 
 
 def inputs():
-    return {"tokens": keras.Input((None,), dtype="int32", name="tokens"), "gate": keras.Input((None,), name="gate")}
+    return {
+        "tokens": keras.Input((None,), dtype="int32", name="tokens"),
+        "gate": keras.Input((None,), name="gate"),
+    }
 
 
 def language_model(*, has_head=False):
@@ -93,7 +98,9 @@ class Subclassed(keras.Model):
         self.last, self.dropout = last, L.Dropout(0.5)
 
     def call(self, x, training=None):
-        x = self.second(self.gate(self.first(self.embedding(x["tokens"])), gate=x["gate"]), training=training)
+        x = self.second(
+            self.gate(self.first(self.embedding(x["tokens"])), gate=x["gate"]), training=training
+        )
         return self.embedding(self.last(self, x, training), reverse=True)
 
     def pipeline_stages(self):
@@ -104,9 +111,15 @@ class Subclassed(keras.Model):
 
 
 def trained(model):
-    tokens, (gate, weights) = padded()[0], np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32")
+    tokens, (gate, weights) = (
+        padded()[0],
+        np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32"),
+    )
     data = {"tokens": tokens, "gate": gate}, np.roll(tokens, 1, axis=1)
-    loss, accuracy = keras.losses.SparseCategoricalCrossentropy(from_logits=True), keras.metrics.SparseCategoricalAccuracy()
+    loss, accuracy = (
+        keras.losses.SparseCategoricalCrossentropy(from_logits=True),
+        keras.metrics.SparseCategoricalAccuracy(),
+    )
     model.compile(keras.optimizers.SGD(0.1, momentum=0.9), loss, weighted_metrics=[accuracy])
     history = fit(model, data, sample_weight=weights, batch_size=8)
     plain = model.unpipelined() if isinstance(model, PipelineModel) else model
@@ -124,10 +137,15 @@ def test_tied_embeddings_and_a_masked_loss_over_ranks():
         model = PipelineModel(language_model(), schedule="gpipe", microbatches=2)
         assert_close(trained(model), plain)
     if strategy.is_chief and len(strategy.devices) == 2:
-        assert [first_copy(unwrap(each)).device[-5:] for each in model.model.weights[:2]] == ["CPU:0", "CPU:1"]
+        assert [first_copy(unwrap(each)).device[-5:] for each in model.model.weights[:2]] == [
+            "CPU:0",
+            "CPU:1",
+        ]
 
 
-@pytest.mark.parametrize("build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"])
+@pytest.mark.parametrize(
+    "build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"]
+)
 def test_tied_embeddings_and_a_masked_loss(build):
     model = PipelineModel(build(), TWO_STAGES, "gpipe", 2, [2, 3])
     assert model._hidden.cut.output_masks
@@ -158,7 +176,9 @@ def test_stages_that_differ_from_call_are_refused(last):
 
 
 def block(seed):
-    return keras.Sequential([keras.Input((6,)), dense(6, seed, name="same", activation="tanh"), dense(6, seed + 1)])
+    return keras.Sequential(
+        [keras.Input((6,)), dense(6, seed, name="same", activation="tanh"), dense(6, seed + 1)]
+    )
 
 
 def twice():
@@ -167,10 +187,17 @@ def twice():
 
 
 def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
-    data, plain, model = some_data(rows=8), compiled(twice()), compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6]))
+    data, plain, model = (
+        some_data(rows=8),
+        compiled(twice()),
+        compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6])),
+    )
     np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
     model.save(path := str(tmp_path / "model.keras"))
-    loaded, top_level = keras.models.load_model(path), PipelineModel(twice(), TWO_STAGES, balance=[2, 2])
+    loaded, top_level = (
+        keras.models.load_model(path),
+        PipelineModel(twice(), TWO_STAGES, balance=[2, 2]),
+    )
     assert loaded.get_config()["balance"] == [1, 6]
     assert [len(part.model.weights) for part in top_level._hidden.cut.parts] == [4, 6]
     top_level.compile_from_config(model.get_compile_config())
@@ -193,7 +220,9 @@ def test_nested_models_that_do_more_than_their_layers_stay_whole():
             return 2 * super().call(inputs)
 
     x = keras.Input((6,))
-    model = keras.Model(x, Doubled([keras.Input((6,)), dense(6, 1), dense(6, 2)])(block(1)(x, training=False)))
+    model = keras.Model(
+        x, Doubled([keras.Input((6,)), dense(6, 1), dense(6, 2)])(block(1)(x, training=False))
+    )
     assert len(graph_of(model, inline=True).calls) == 2
 
 
@@ -201,7 +230,9 @@ def test_embeddings_sum_their_gradients_in_full_precision():
     """In bfloat16, a sum of ones stops at 256."""
 
     def table(wrap):
-        backbone = keras.Sequential([keras.Input((512,), dtype="int32"), L.Embedding(1, 1, "zeros"), L.Flatten()])
+        backbone = keras.Sequential(
+            [keras.Input((512,), dtype="int32"), L.Embedding(1, 1, "zeros"), L.Flatten()]
+        )
         model = wrap(keras.Sequential([keras.Input((512,), dtype="int32"), backbone]))
         model.compile(keras.optimizers.SGD(1.0), "mae")
         model.train_on_batch(np.zeros((2, 512), "int32"), np.ones((2, 512), "float32"))
@@ -209,6 +240,9 @@ def test_embeddings_sum_their_gradients_in_full_precision():
 
     keras.mixed_precision.set_global_policy("mixed_bfloat16")
     try:
-        assert_close(table(lambda model: PipelineModel(model, TWO_STAGES, "gpipe", 1, [1, 1])), table(lambda model: model))
+        assert_close(
+            table(lambda model: PipelineModel(model, TWO_STAGES, "gpipe", 1, [1, 1])),
+            table(lambda model: model),
+        )
     finally:
         keras.mixed_precision.set_global_policy("float32")

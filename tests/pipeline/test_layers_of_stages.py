@@ -24,18 +24,26 @@ L = keras.layers
 
 def of_all_kinds():
     """Words and numbers go in; each stage has a layer that is not a plain matrix."""
-    words, numbers = keras.Input((5,), dtype="int32", name="words"), keras.Input((5, 3), name="numbers")
+    words, numbers = (
+        keras.Input((5,), dtype="int32", name="words"),
+        keras.Input((5, 3), name="numbers"),
+    )
     start = keras.initializers.RandomNormal(0, 0.3, seed=1)
     x = L.Embedding(7, 3, embeddings_initializer=start)(words)
     x = L.Concatenate()([x, numbers])
     x = L.LSTM(6, kernel_initializer=start, recurrent_initializer="identity")(x)
     x = L.BatchNormalization()(dense(6, 2)(x))
-    return keras.Model([words, numbers], [dense(1, 3, name="first")(x), dense(2, 4, name="second")(x)])
+    return keras.Model(
+        [words, numbers], [dense(1, 3, name="first")(x), dense(2, 4, name="second")(x)]
+    )
 
 
 def words_and_numbers(samples=24):
     rng = np.random.default_rng(3)
-    x = {"words": rng.integers(0, 7, (samples, 5)).astype("int32"), "numbers": rng.normal(size=(samples, 5, 3)).astype("float32")}
+    x = {
+        "words": rng.integers(0, 7, (samples, 5)).astype("int32"),
+        "numbers": rng.normal(size=(samples, 5, 3)).astype("float32"),
+    }
     return x, [rng.normal(size=(samples, n)).astype("float32") for n in (1, 2)]
 
 
@@ -45,8 +53,14 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
     x, (first, second) = words_and_numbers()
 
     def trained(model):
-        model.compile(keras.optimizers.SGD(0.1, momentum=0.9), {"first": "mse", "second": "mae"}, metrics={"second": "mse"})
-        history = model.fit(x, {"first": first, "second": second}, batch_size=8, epochs=2, shuffle=False, verbose=0).history
+        model.compile(
+            keras.optimizers.SGD(0.1, momentum=0.9),
+            {"first": "mse", "second": "mae"},
+            metrics={"second": "mse"},
+        )
+        history = model.fit(
+            x, {"first": first, "second": second}, batch_size=8, epochs=2, shuffle=False, verbose=0
+        ).history
         return history["loss"], getattr(model, "model", model).get_weights()
 
     plain = of_all_kinds()
@@ -72,14 +86,18 @@ def check_operations_that_are_no_layers():
         return getattr(model, "model", model).get_weights()
 
     for balance in ("time", "parameters"):
-        assert_close(trained(PipelineModel(residual(), 2, "gpipe", balance=balance)), trained(residual()))
+        assert_close(
+            trained(PipelineModel(residual(), 2, "gpipe", balance=balance)), trained(residual())
+        )
     assert sum(measure_layers(residual()).layer_bytes) == 4 * residual().count_params()
 
 
 def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
     base = dense(4, 1)
     base.trainable = False
-    model = PipelineModel(keras.Sequential([keras.Input((4,)), base, dense(1, 2)]), 1, balance="parameters")
+    model = PipelineModel(
+        keras.Sequential([keras.Input((4,)), base, dense(1, 2)]), 1, balance="parameters"
+    )
     model.compile("sgd", "mse")
     base.trainable = True
     with refused(UnsupportedError, changed_model=...):
@@ -98,7 +116,9 @@ def test_every_weight_is_given_to_a_pass():
     def outputs():
         minibatch = stages.enter((x, None, None), 1.0)
         for k in range(3):
-            minibatch, _ = stages.forward(k, minibatch, [tf.zeros_like(weight) for weight in stages.read(k)])
+            minibatch, _ = stages.forward(
+                k, minibatch, [tf.zeros_like(weight) for weight in stages.read(k)]
+            )
         return [minibatch["tensors"][i] for i in model._hidden.cut.outputs]
 
     assert all(not output.numpy().any() for output in outputs())
@@ -106,12 +126,18 @@ def test_every_weight_is_given_to_a_pass():
 
 def with_dropout():
     return keras.Sequential(
-        [keras.Input((50,)), L.Dropout(0.5, seed=1), L.Dense(50, use_bias=False, kernel_initializer="identity")]
+        [
+            keras.Input((50,)),
+            L.Dropout(0.5, seed=1),
+            L.Dense(50, use_bias=False, kernel_initializer="identity"),
+        ]
     )
 
 
 def check_dropout_has_one_mask_in_both_passes():
-    """The gradient of a sum of outputs with respect to the diagonal of an identity is what the mask left of the inputs."""
+    """The gradient of a sum of outputs with respect to the diagonal of an identity is what the mask
+    left of the inputs.
+    """
     x = np.ones((1, 50), "float32")
     for recompute in (False, True):
         one_stage = with_dropout()
@@ -128,7 +154,11 @@ def check_dropout_has_one_mask_in_both_passes():
                 "share": tf.ones([]),
                 "scale": tf.ones([]),
             }
-            return output, stages.backward(0, back, saved, stages.read(0))[1][0], sum(map(tf.size, saved))
+            return (
+                output,
+                stages.backward(0, back, saved, stages.read(0))[1][0],
+                sum(map(tf.size, saved)),
+            )
 
         masks = []
         for _ in range(3):
@@ -142,7 +172,13 @@ def check_dropout_has_one_mask_in_both_passes():
 @on_ranks(Layout(1, 2))
 def test_recomputing_saves_fewer_activations_and_changes_nothing():
     def wide():
-        return keras.Sequential([keras.Input((6,)), *(dense(40, seed, activation="tanh") for seed in range(5)), dense(1, 9)])
+        return keras.Sequential(
+            [
+                keras.Input((6,)),
+                *(dense(40, seed, activation="tanh") for seed in range(5)),
+                dense(1, 9),
+            ]
+        )
 
     weights, sizes = [], []
     for recompute in (False, True):
@@ -155,12 +191,17 @@ def test_recomputing_saves_fewer_activations_and_changes_nothing():
 
 
 def activation_shapes(model):
-    """Of what the forward passes of two stages save for a batch of 8 samples; the schedule has no part in it."""
+    """Of what the forward passes of two stages save for a batch of 8 samples.
+
+    The schedule has no part in it.
+    """
     stages = Stages(model)
 
     @tf.function
     def step():
-        minibatch, first = stages.forward(0, stages.enter((*some_data(8), None), 1.0), stages.read(0))
+        minibatch, first = stages.forward(
+            0, stages.enter((*some_data(8), None), 1.0), stages.read(0)
+        )
         _, second = stages.forward(1, minibatch, stages.read(1))
         return [*first, *second]
 
@@ -183,13 +224,20 @@ def test_half_precision():
             if schedule == "gpipe":
                 np.testing.assert_allclose(losses, expected, rtol=0.02)
             assert all(weight.dtype == np.float32 for weight in model.model.get_weights())
-        assert (6, 6) not in activation_shapes(model)  # weights are not saved, nor their float16 copies
+        # Weights are not saved, nor their float16 copies.
+        assert (6, 6) not in activation_shapes(model)
     finally:
         mixed_precision.set_global_policy("float32")
 
 
 def mixed():
-    return keras.Sequential([keras.Input((6,)), *(dense(6, s, activation="tanh") for s in range(3)), dense(1, 9, dtype="float32")])
+    return keras.Sequential(
+        [
+            keras.Input((6,)),
+            *(dense(6, s, activation="tanh") for s in range(3)),
+            dense(1, 9, dtype="float32"),
+        ]
+    )
 
 
 @on_ranks(Layout(1, 2))
@@ -200,7 +248,10 @@ def test_an_overflow_of_half_precision_skips_the_step():
     mixed_precision.set_global_policy("mixed_float16")
     try:
         for schedule in ("spectrain", "stash", "gpipe"):
-            model = compiled(PipelineModel(mixed(), 2, schedule, 2, [2, 2]), keras.optimizers.SGD(0.01, momentum=0.9))
+            model = compiled(
+                PipelineModel(mixed(), 2, schedule, 2, [2, 2]),
+                keras.optimizers.SGD(0.01, momentum=0.9),
+            )
             scale = float(loss_scale(model.optimizer))
             fit(model, (x, y), epochs=1)
             assert all(np.isfinite(weight).all() for weight in model.model.get_weights()), schedule
@@ -227,7 +278,10 @@ def test_wrappers_clipping_and_sample_weights():
         for each in (plain, model):
             fit(each, data, sample_weight=weights, batch_size=8)
         assert_close(model.model.get_weights(), plain.get_weights())
-    for clipped in (GlobalClip(keras.optimizers.SGD(0.1), global_clipnorm=0.1), keras.optimizers.SGD(0.1, global_clipnorm=0.1)):
+    for clipped in (
+        GlobalClip(keras.optimizers.SGD(0.1), global_clipnorm=0.1),
+        keras.optimizers.SGD(0.1, global_clipnorm=0.1),
+    ):
         with refused(IncompatibleFeaturesError, async_pipeline="stash", global_clipping=...):
             fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), clipped), data)
     plain = compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1))
@@ -247,7 +301,9 @@ def test_a_loss_scale_that_changes_with_minibatches_in_flight():
         fit(model, data)
         return model.model.get_weights()
 
-    scaled = mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=2.0, dynamic_growth_steps=1)
+    scaled = mixed_precision.LossScaleOptimizer(
+        keras.optimizers.SGD(0.05), initial_scale=2.0, dynamic_growth_steps=1
+    )
     assert_close(trained(scaled), trained(keras.optimizers.SGD(0.05)))
 
 
@@ -265,7 +321,14 @@ class Elsewhere(L.Layer):
 
 def check_a_layer_that_reads_a_weight_by_itself():
     """Keras 3 gives it others all the same; Keras 2 cannot."""
-    model = compiled(PipelineModel(keras.Sequential([keras.Input((6,)), Elsewhere(), dense(1, 1)]), 2, "stash", balance=[1, 1]))
+    model = compiled(
+        PipelineModel(
+            keras.Sequential([keras.Input((6,)), Elsewhere(), dense(1, 1)]),
+            2,
+            "stash",
+            balance=[1, 1],
+        )
+    )
     if KERAS_3:
         fit(model, some_data())
         return

@@ -14,7 +14,8 @@ FAST = Network(Link(0.0, 1e12), Link(0.0, 1e12), 1e12)
     [
         (1, 3, FAST, [0], 9.0),
         (2, 4, FAST, [0, 1], 15.0),  # 4 micro-batches of 3 s, and one while the other stage waits
-        (2, 1, Network(Link(0.0, 1e12), Link(0.5, 1.0), 1e12), [0, 1], 9.0),  # a second, and half of one, each way
+        # A second, and half of one, each way.
+        (2, 1, Network(Link(0.0, 1e12), Link(0.5, 1.0), 1e12), [0, 1], 9.0),
         (2, 1, Network(Link(0.5, 1.0), Link(0.0, 1e12), 1e12), [0, 0], 9.0),
         (2, 8, FAST, [0, 0], 48.0),  # both on one core
     ],
@@ -40,6 +41,7 @@ def test_layouts():
     assert without.step_s == pytest.approx(16.0, rel=0.01)
     assert two.step_s == pytest.approx(16.0 * 17 / 16, rel=0.01)
     assert two.weight_bytes == 1e6
-    without, two = predict_layouts(profile, 32, 2, 1, slow)  # the all-reduce of 2 MB takes 20 s and more
+    # The all-reduce of 2 MB takes 20 s and more.
+    without, two = predict_layouts(profile, 32, 2, 1, slow)
     assert without.step_s > two.step_s
     assert profile.with_step(32, 64.0).sample_s == 2.0

@@ -1,4 +1,6 @@
-"""Losses that look at more than one sample, in pipelines: with "gpipe", the weights are the plain model's."""
+"""Losses that look at more than one sample, in pipelines: with "gpipe", the weights are the plain
+model's.
+"""
 
 import os
 
@@ -28,13 +30,17 @@ CASES = {
 
 
 def plain():
-    return keras.Sequential([keras.Input((5,)), *(dense(4, seed, activation="tanh") for seed in range(3)), dense(3, 9)])
+    return keras.Sequential(
+        [keras.Input((5,)), *(dense(4, seed, activation="tanh") for seed in range(3)), dense(3, 9)]
+    )
 
 
 def trained(model, name, **kwargs):
     loss, labels, weights = CASES[name]
     model.compile(keras.optimizers.SGD(0.05), loss(), **kwargs)
-    history = model.fit(X, labels, sample_weight=weights, batch_size=8, epochs=2, shuffle=False, verbose=0).history
+    history = model.fit(
+        X, labels, sample_weight=weights, batch_size=8, epochs=2, shuffle=False, verbose=0
+    ).history
     return model.get_weights(), history["loss"]
 
 
@@ -67,7 +73,13 @@ def test_all_stages_join_each_all_reduce_of_a_loss():
     for case in (("1f1b", 1), ("stash", 3)):
         with strategy.scope():
             found = results(None, *case)
-        assert_close(found, once(f"ignored labels: {ranks} stages, {case[0]}", lambda case=case: results(["CPU:0"] * ranks, *case)))
+        assert_close(
+            found,
+            once(
+                f"ignored labels: {ranks} stages, {case[0]}",
+                lambda case=case: results(["CPU:0"] * ranks, *case),
+            ),
+        )
 
 
 class Tied(keras.layers.Layer):

@@ -22,7 +22,9 @@ class Tokens(L.Layer):
 
     def __init__(self, **kwargs):
         super().__init__(**kwargs)
-        self.embedding = L.Embedding(9, 4, keras.initializers.RandomNormal(0, 1, seed=1), mask_zero=True)
+        self.embedding = L.Embedding(
+            9, 4, keras.initializers.RandomNormal(0, 1, seed=1), mask_zero=True
+        )
 
     def build(self, shape):
         self.embedding.build(shape)
@@ -48,7 +50,9 @@ class Centered(L.Layer):
 
 
 def classifier():
-    """The embeddings' mask is needed in the next stage, and with the skip connection in the one after it."""
+    """The embeddings' mask is needed in the next stage, and with the skip connection in the one
+    after it.
+    """
     tokens = keras.Input((None,), dtype="int32")
     embedded = Tokens()(tokens)
     x = L.Add()([dense(4, 2, activation="tanh")(Centered()(embedded)), embedded])
@@ -63,7 +67,11 @@ def padded():
 
 def trained(model):
     history = fit(compiled(model), padded(), batch_size=8)
-    return [history["loss"], model.predict(padded()[0], verbose=0), *getattr(model, "model", model).get_weights()]
+    return [
+        history["loss"],
+        model.predict(padded()[0], verbose=0),
+        *getattr(model, "model", model).get_weights(),
+    ]
 
 
 def expected():
@@ -71,18 +79,25 @@ def expected():
 
 
 def test_masks_cross_stages():
-    assert_close(trained(PipelineModel(classifier(), ["CPU:0"] * 3, "gpipe", 2, [1, 2, 3], recompute=True)), expected())
+    assert_close(
+        trained(PipelineModel(classifier(), ["CPU:0"] * 3, "gpipe", 2, [1, 2, 3], recompute=True)),
+        expected(),
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_masks_cross_ranks():
     plain = expected()
     with HierarchicalStrategy(pipelined=2).scope():
-        found = trained(PipelineModel(classifier(), schedule="1f1b", microbatches=2, balance=[1, 5]))
+        found = trained(
+            PipelineModel(classifier(), schedule="1f1b", microbatches=2, balance=[1, 5])
+        )
     assert_close(found, plain)
 
 
-@pytest.mark.parametrize("embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"])
+@pytest.mark.parametrize(
+    "embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"]
+)
 def test_a_mask_that_reaches_the_loss_of_a_microbatch_is_refused(embedding):
     tagger = keras.Sequential([keras.Input((5,), dtype="int32"), embedding(), dense(1, 1)])
     with refused(UnsupportedError, masked_output=0):

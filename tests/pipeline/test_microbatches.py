@@ -1,4 +1,6 @@
-"""Asynchronous schedules in one process: micro-batches, accumulation and weight averages, against NumPy."""
+"""Asynchronous schedules in one process: micro-batches, accumulation and weight averages, against
+NumPy.
+"""
 
 import keras
 import numpy as np
@@ -18,7 +20,9 @@ from tfdist.pipeline import PipelineModel
 
 
 class Accumulating(Reference):
-    """Each stage updates after `count` backward passes, across epochs too, and then averages its weights."""
+    """Each stage updates after `count` backward passes, across epochs too, and then averages its
+    weights.
+    """
 
     def __init__(self, stages, schedule, count):
         super().__init__(tanh_chain(stages).get_weights(), stages, schedule)
@@ -33,7 +37,10 @@ class Accumulating(Reference):
         self.pending[k].append(gradients)
         if len(self.pending[k]) == self.count:
             super().update(k, i, [np.mean(each, 0) for each in zip(*self.pending[k], strict=True)])
-            self.averages[k] = [(old + new) / 2 for old, new in zip(self.averages[k] or self.w[k], self.w[k], strict=True)]
+            self.averages[k] = [
+                (old + new) / 2
+                for old, new in zip(self.averages[k] or self.w[k], self.w[k], strict=True)
+            ]
             self.pending[k] = []
 
     def trained(self, data, microbatch, *, averaged=False):
@@ -47,7 +54,13 @@ def sgd(**options):
 
 
 def pipeline(stages, schedule, count, optimizer, **options):
-    model = PipelineModel(tanh_chain(stages), ["CPU:0"] * stages, schedule, balance=[1] * stages, async_microbatches=count)
+    model = PipelineModel(
+        tanh_chain(stages),
+        ["CPU:0"] * stages,
+        schedule,
+        balance=[1] * stages,
+        async_microbatches=count,
+    )
     return compiled(model, optimizer, **options)
 
 
@@ -55,9 +68,13 @@ def pipeline(stages, schedule, count, optimizer, **options):
 def test_microbatches_and_weight_averages():
     data, model = some_data(24), pipeline(4, "spectrain", 2, sgd(use_ema=True, ema_momentum=0.5))
     fit(model, data)
-    assert_close(model.model.get_weights(), Accumulating(4, "spectrain", 2).trained(data, 2, averaged=True))
+    assert_close(
+        model.model.get_weights(), Accumulating(4, "spectrain", 2).trained(data, 2, averaged=True)
+    )
     assert int(model.optimizer.iterations.numpy()) == 12
-    assert [step.experimental_get_tracing_count() for step in model._hidden.runner._compiled.values()] == [1] * 4
+    assert [
+        step.experimental_get_tracing_count() for step in model._hidden.runner._compiled.values()
+    ] == [1] * 4
     assert PipelineModel.from_config(model.get_config()).async_microbatches == 2
     with refused(InvalidArgumentError, batch_size=1, async_microbatches=2):
         fit(model, data, batch_size=1)
@@ -68,20 +85,37 @@ def test_microbatches_and_weight_averages():
 
 @on_ranks(Layout(1))
 def test_a_changing_loss_scale_xla_and_uneven_microbatches():
-    data, model = some_data(24), pipeline(3, "stash", 3, LossScaleOptimizer(sgd(), 2.0, 2), steps_per_execution=2, jit_compile=True)
+    data, model = (
+        some_data(24),
+        pipeline(
+            3,
+            "stash",
+            3,
+            LossScaleOptimizer(sgd(), 2.0, 2),
+            steps_per_execution=2,
+            jit_compile=True,
+        ),
+    )
     fit(model, data, batch_size=6)
     assert_close(model.model.get_weights(), Accumulating(3, "stash", 3).trained(data, 2))
     model, plain = pipeline(2, "stale", 3, sgd()), compiled(tanh_chain(2), sgd())
-    assert_close(*(fit(each, some_data(7), batch_size=7).values() for each in (model, plain)))  # one batch has no delay
+    # One batch has no delay.
+    assert_close(*(fit(each, some_data(7), batch_size=7).values() for each in (model, plain)))
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
 @on_ranks(Layout(1))
 def test_each_stage_accumulates_across_epochs():
     data = some_data(28)
-    for count, optimizer in [(1, GradientAccumulation(sgd(), 3)), *([(2, sgd(gradient_accumulation_steps=3))] if KERAS_3 else [])]:
+    for count, optimizer in [
+        (1, GradientAccumulation(sgd(), 3)),
+        *([(2, sgd(gradient_accumulation_steps=3))] if KERAS_3 else []),
+    ]:
         fit(model := pipeline(3, "spectrain", count, optimizer), data)
-        assert_close(model.model.get_weights(), Accumulating(3, "spectrain", 3 * count).trained(data, 4 // count))
+        assert_close(
+            model.model.get_weights(),
+            Accumulating(3, "spectrain", 3 * count).trained(data, 4 // count),
+        )
         assert int(optimizer.iterations.numpy()) == 4
 
 
@@ -93,8 +127,12 @@ class Overflowing(Accumulating):
 @on_ranks(Layout(1))
 def test_an_overflow_adds_nothing_to_its_update():
     x, y = some_data(28)
-    data = x, np.where(np.arange(28)[:, None] == 9, np.float32("nan"), y)  # in the last batch of an update, then in the first
-    for inner in [GradientAccumulation(sgd(), 3), *([sgd(gradient_accumulation_steps=3)] if KERAS_3 else [])]:
+    # In the last batch of an update, then in the first.
+    data = x, np.where(np.arange(28)[:, None] == 9, np.float32("nan"), y)
+    for inner in [
+        GradientAccumulation(sgd(), 3),
+        *([sgd(gradient_accumulation_steps=3)] if KERAS_3 else []),
+    ]:
         fit(model := pipeline(2, "spectrain", 1, LossScaleOptimizer(inner, 64.0)), data)
         assert_close(model.model.get_weights(), Overflowing(2, "spectrain", 3).trained(data, 4))
         assert (model.optimizer.scale, int(inner.iterations.numpy())) == (4, 4)
@@ -110,7 +148,13 @@ class Adam(Reference):
         for n, past in enumerate(zip(*self.gradients[k], strict=True)):
             first = sum(0.1 * 0.9**age * each for age, each in enumerate(past))
             second = sum(0.01 * 0.99**age * each**2 for age, each in enumerate(past))
-            self.v[k][n] = -0.01 * (1 - 0.99 ** len(past)) ** 0.5 / (1 - 0.9 ** len(past)) * first / (second**0.5 + 1e-4)
+            self.v[k][n] = (
+                -0.01
+                * (1 - 0.99 ** len(past)) ** 0.5
+                / (1 - 0.9 ** len(past))
+                * first
+                / (second**0.5 + 1e-4)
+            )
         self.w[k] = [w + v for w, v in zip(self.w[k], self.v[k], strict=True)]
 
 
@@ -120,8 +164,13 @@ class AccumulatingAdam(Accumulating, Adam):
 
 @on_ranks(Layout(1))
 def test_adam_counts_the_updates_of_each_stage():
-    adam = keras.optimizers.Adam(0.01, beta_2=0.99, epsilon=1e-4, **({"gradient_accumulation_steps": 2} if KERAS_3 else {}))
-    fit(model := pipeline(2, "spectrain", 2, adam if KERAS_3 else GradientAccumulation(adam, 2)), data := some_data(28))
+    adam = keras.optimizers.Adam(
+        0.01, beta_2=0.99, epsilon=1e-4, **({"gradient_accumulation_steps": 2} if KERAS_3 else {})
+    )
+    fit(
+        model := pipeline(2, "spectrain", 2, adam if KERAS_3 else GradientAccumulation(adam, 2)),
+        data := some_data(28),
+    )
     assert_close(model.model.get_weights(), AccumulatingAdam(2, "spectrain", 4).trained(data, 2))
 
 
@@ -142,7 +191,12 @@ def test_an_empty_microbatch_changes_no_statistics_or_losses():
     """Both ranks read the same sample, so two of three micro-batches update the statistics."""
 
     def build(momentum=0.5):
-        layers = [keras.layers.Reshape((3, 2)), dense(2, 1), keras.layers.BatchNormalization(momentum=momentum), MeanPenalty()]
+        layers = [
+            keras.layers.Reshape((3, 2)),
+            dense(2, 1),
+            keras.layers.BatchNormalization(momentum=momentum),
+            MeanPenalty(),
+        ]
         return keras.Sequential([keras.Input((6,)), *layers, keras.layers.Flatten(), dense(1, 2)])
 
     options = tf.data.Options()
@@ -152,6 +206,8 @@ def test_an_empty_microbatch_changes_no_statistics_or_losses():
     strategy = tfdist.HierarchicalStrategy(pipelined=2)
     for schedule, count in (("gpipe", 1), ("stash", 3)):
         with strategy.scope():
-            model = compiled(PipelineModel(build(), None, schedule, 3, [2, 4], async_microbatches=count))
+            model = compiled(
+                PipelineModel(build(), None, schedule, 3, [2, 4], async_microbatches=count)
+            )
         assert_close(fit(model, data, batch_size=None)["loss"], expected)
         assert_close(model.model.get_weights(), plain.get_weights())

@@ -16,7 +16,12 @@ from tests.pipeline.test_pipeline_model import assert_close, branching, chain, c
 from tests.references import once
 from tests.training import some_data
 from tfdist._compat.variables import first_copy, unwrap
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
+from tfdist.errors import (
+    IncompatibleFeaturesError,
+    InvalidArgumentError,
+    UnsupportedError,
+    UsageError,
+)
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.own_batches import join_batches
@@ -27,7 +32,9 @@ ONE_PIPELINE = Layout(4, 1, "mpi")
 def over(ranks, build=chain, schedule="gpipe", optimizer=None, microbatches=2):
     strategy = tfdist.HierarchicalStrategy(pipelined=ranks)
     with strategy.scope():
-        model = compiled(PipelineModel(build(), None, schedule, microbatches, "parameters"), optimizer)
+        model = compiled(
+            PipelineModel(build(), None, schedule, microbatches, "parameters"), optimizer
+        )
     return strategy, model
 
 
@@ -56,10 +63,15 @@ def test_weights_are_those_of_the_plain_model():
     for build, schedule, validation in ((chain, "gpipe", None), (branching, "1f1b", data)):
 
         def results(model, callbacks=(), validation=validation):
-            weights, history = weights_and_logs(model, data, batch_size=12, validation_data=validation, callbacks=list(callbacks))
+            weights, history = weights_and_logs(
+                model, data, batch_size=12, validation_data=validation, callbacks=list(callbacks)
+            )
             return weights, history, [model.predict(data[0], verbose=0)] if validation else []
 
-        expected = once(f"over ranks: {build.__name__}", lambda build=build, results=results: results(compiled(build())))
+        expected = once(
+            f"over ranks: {build.__name__}",
+            lambda build=build, results=results: results(compiled(build())),
+        )
         held = Held()
         weights, history, predicted = results(over(2, build, schedule)[1], [held])
         assert_close(weights, expected[0])
@@ -72,7 +84,10 @@ def test_weights_are_those_of_the_plain_model():
 @on_ranks(ONE_PIPELINE)
 def test_other_schedules_are_those_of_one_process():
     data = some_data(rows=52)
-    for schedule, ranks, optimizer in (("spectrain", 4, keras.optimizers.Adam), ("stash", 2, momentum_sgd)):
+    for schedule, ranks, optimizer in (
+        ("spectrain", 4, keras.optimizers.Adam),
+        ("stash", 2, momentum_sgd),
+    ):
         _, model = over(ranks, schedule=schedule, optimizer=optimizer(0.01))
         mine = fit(model, data, batch_size=8)
 
@@ -139,7 +154,12 @@ def test_interrupted_minibatches_are_dropped_on_all_ranks():
     strategy, model = over(2, schedule="spectrain")
     with strategy.scope():
         weights, loss = stopped(model, data)
-    expected = once("stopped", lambda: stopped(compiled(PipelineModel(chain(), ["CPU:0"] * 4, balance="parameters")), data))
+    expected = once(
+        "stopped",
+        lambda: stopped(
+            compiled(PipelineModel(chain(), ["CPU:0"] * 4, balance="parameters")), data
+        ),
+    )
     assert_close(weights, expected[0])
     np.testing.assert_allclose(loss, expected[1], rtol=1e-4)
 
@@ -150,7 +170,9 @@ def test_inputs_and_labels_are_those_of_the_first_rank():
     data = some_data(rows=48)
     strategy, model = over(2, branching, "1f1b")
     fit(model, data if strategy.is_chief else [np.zeros_like(each) for each in data], batch_size=12)
-    expected = once("first rank's data", lambda: weights_and_logs(compiled(branching()), data, batch_size=12))
+    expected = once(
+        "first rank's data", lambda: weights_and_logs(compiled(branching()), data, batch_size=12)
+    )
     assert_close(model.model.get_weights(), expected[0])
 
 
@@ -164,7 +186,10 @@ def looked_up():
 
 def test_integers_cross_stages():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
-    mine, plain = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3])), compiled(looked_up())
+    mine, plain = (
+        compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3])),
+        compiled(looked_up()),
+    )
     fit(mine, data)
     fit(plain, data)
     assert_close(mine.model.get_weights(), plain.get_weights())
@@ -180,7 +205,9 @@ def test_half_precision_skips_a_step_on_all_ranks_or_none():
     fit(model, data, batch_size=12)
     scales = strategy.extended.group.all_gather_stacked(np.array([optimizer.scale]))
     assert scales[0] == scales[1] < 2.0**20
-    steps = strategy.extended.group.all_gather_stacked(np.array([int(model.optimizer.iterations.numpy())]))
+    steps = strategy.extended.group.all_gather_stacked(
+        np.array([int(model.optimizer.iterations.numpy())])
+    )
     assert steps[0] == steps[1]
     with refused(IncompatibleFeaturesError, async_pipeline="stale", loss_scaling=...):
         fit(over(2, schedule="stale")[1], data)
@@ -193,7 +220,9 @@ def test_what_cannot_go_over_ranks_is_refused():
         tfdist.HierarchicalStrategy(pipelined=3)
     with tfdist.HierarchicalStrategy(pipelined=2).scope():
         with refused(UnsupportedError, stage=1) as caught:
-            PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4), L.ReLU()]), balance=[1, 1])
+            PipelineModel(
+                keras.Sequential([keras.Input((4,)), L.Dense(4), L.ReLU()]), balance=[1, 1]
+            )
         assert caught.value.received["layers"][0].startswith("re_lu")
         with refused(InvalidArgumentError, stages=2, layers=1):
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4)]))
@@ -211,13 +240,19 @@ def by_policy(dataset, policy):
     """The rows of `some_data` that a dataset of batches of indices names."""
     options, data = tf.data.Options(), some_data(48)
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy[policy]
-    return dataset.map(lambda rows: tuple(tf.gather(each, rows) for each in data)).with_options(options)
+    return dataset.map(lambda rows: tuple(tf.gather(each, rows) for each in data)).with_options(
+        options
+    )
 
 
 def assert_trains_on(batches, model, dataset):
     def plain():
-        rows = tf.data.Dataset.from_generator(lambda: batches, output_signature=tf.TensorSpec([None], tf.int32))
-        return weights_and_logs(compiled(chain(), keras.optimizers.SGD(0.1)), [by_policy(rows, "AUTO")], batch_size=None)
+        rows = tf.data.Dataset.from_generator(
+            lambda: batches, output_signature=tf.TensorSpec([None], tf.int32)
+        )
+        return weights_and_logs(
+            compiled(chain(), keras.optimizers.SGD(0.1)), [by_policy(rows, "AUTO")], batch_size=None
+        )
 
     warnings.filterwarnings("ignore", "Your input ran out of data")
     weights, logs = once(f"rows {batches}", plain)
@@ -229,19 +264,28 @@ def assert_trains_on(batches, model, dataset):
 
 @on_ranks(Layout(4, 1, "mpi"))
 def test_each_pipeline_reads_its_own_data():
-    """The second pipeline has one sample for two micro-batches, and then none. `LocalSGD(1)` is synchronous SGD."""
+    """The second pipeline has one sample for two micro-batches, and then none.
+
+    `LocalSGD(1)` is synchronous SGD.
+    """
     for sync, schedule in ((None, "gpipe"), (tfdist.sync.LocalSGD(1), "1f1b")):
         strategy = tfdist.HierarchicalStrategy(pipelined=2, sync=sync)
         with strategy.scope():
-            model = compiled(PipelineModel(chain(), None, schedule, 2, "parameters"), keras.optimizers.SGD(0.1))
+            model = compiled(
+                PipelineModel(chain(), None, schedule, 2, "parameters"), keras.optimizers.SGD(0.1)
+            )
         for name, rows in (("a", range(11)), ("b", range(20, 25))) if strategy.is_chief else ():
             np.savetxt(name, rows, "%d")
         lines = tf.data.Dataset.from_tensor_slices(["a", "b"]).flat_map(tf.data.TextLineDataset)
-        files = by_policy(lines.map(lambda line: tf.strings.to_number(line, tf.int32)).batch(8), "FILE")
+        files = by_policy(
+            lines.map(lambda line: tf.strings.to_number(line, tf.int32)).batch(8), "FILE"
+        )
         assert_trains_on([[0, 1, 2, 3, 20, 21, 22, 23], [4, 5, 6, 7, 24], [8, 9, 10]], model, files)
         if sync is None:
             batches, rows = [list(range(8)), list(range(8, 12))], tf.data.Dataset.range(12)
-            assert_trains_on(batches, model, by_policy(rows.shard(4, strategy.rank).batch(2), "OFF"))
+            assert_trains_on(
+                batches, model, by_policy(rows.shard(4, strategy.rank).batch(2), "OFF")
+            )
             assert_trains_on(batches, model, by_policy(rows.batch(8), "AUTO"))
     with refused(UnsupportedError, sample_shapes=[(1,), (2,)], ranks=(0, 1)):
         join_batches(tf.ones([2, strategy.rank + 1]), model._hidden.owners, strategy.extended.group)
@@ -254,11 +298,22 @@ def test_pipelines_without_data_change_no_trainable_weight():
     for build, schedule in ((with_statistics, "gpipe"), (chain, "stash")):
         strategy, model = over(2, build, schedule, microbatches=1)
         own = tf.data.Dataset.from_tensor_slices(data).batch(4).take(3 * (strategy.rank == 3))
-        fit(model, [strategy.distribute_datasets_from_function(lambda context, own=own: own)], batch_size=None)
+        fit(
+            model,
+            [strategy.distribute_datasets_from_function(lambda context, own=own: own)],
+            batch_size=None,
+        )
 
         def one_process(build=build, schedule=schedule):
-            fit(alone := compiled(PipelineModel(build(), ["CPU:0"] * 2, schedule, 1, "parameters")), data)
+            fit(
+                alone := compiled(PipelineModel(build(), ["CPU:0"] * 2, schedule, 1, "parameters")),
+                data,
+            )
             return [each.numpy() for each in alone.trainable_weights]
 
-        assert_close([each.numpy() for each in model.trainable_weights], once(f"one reader, {schedule}", one_process), 1e-4)
+        assert_close(
+            [each.numpy() for each in model.trainable_weights],
+            once(f"one reader, {schedule}", one_process),
+            1e-4,
+        )
         assert all(np.isfinite(each).all() for each in model.get_weights())

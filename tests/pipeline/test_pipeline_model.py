@@ -19,7 +19,9 @@ L = keras.layers
 
 def chain(layers=4):
     """Equal layers in a row."""
-    hidden = [dense(6, seed, activation="tanh", kernel_regularizer="l2") for seed in range(layers - 1)]
+    hidden = [
+        dense(6, seed, activation="tanh", kernel_regularizer="l2") for seed in range(layers - 1)
+    ]
     return keras.Sequential([keras.Input((6,)), *hidden, dense(1, 99)])
 
 
@@ -33,12 +35,16 @@ def branching():
 
 
 def compiled(model, optimizer=None, **kwargs):
-    model.compile(optimizer or keras.optimizers.SGD(0.1, momentum=0.9), "mse", metrics=["mae"], **kwargs)
+    model.compile(
+        optimizer or keras.optimizers.SGD(0.1, momentum=0.9), "mse", metrics=["mae"], **kwargs
+    )
     return model
 
 
 def fit(model, data, **kwargs):
-    return model.fit(*data, **{"batch_size": 4, "epochs": 2, "shuffle": False, "verbose": 0, **kwargs}).history
+    return model.fit(
+        *data, **{"batch_size": 4, "epochs": 2, "shuffle": False, "verbose": 0, **kwargs}
+    ).history
 
 
 def reset(model, weights):
@@ -63,28 +69,42 @@ def test_gpipe_is_the_plain_model():
         plain = compiled(build(), optimizer())
         expected = fit(plain, data, batch_size=12, validation_data=data)
         for devices, microbatches, recompute in cases:
-            pipeline = compiled(PipelineModel(build(), devices, "gpipe", microbatches, "parameters", recompute), optimizer())
+            pipeline = compiled(
+                PipelineModel(build(), devices, "gpipe", microbatches, "parameters", recompute),
+                optimizer(),
+            )
             mine = fit(pipeline, data, batch_size=12, validation_data=data)
             assert_close(pipeline.model.get_weights(), plain.get_weights())
             for name, values in expected.items():
                 np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
-            np.testing.assert_allclose(pipeline.predict(data[0], verbose=0), plain.predict(data[0], verbose=0), atol=1e-5)
+            np.testing.assert_allclose(
+                pipeline.predict(data[0], verbose=0), plain.predict(data[0], verbose=0), atol=1e-5
+            )
 
 
 def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
-    """SGD in which stage k computes with the weights of N - 1 - k updates ago: the reference for "stash"."""
+    """SGD in which stage k computes with the weights of N - 1 - k updates ago: the reference for
+    "stash".
+    """
     model = build()
     variables, layers = model.trainable_variables, len(model.layers)
-    weights, velocities = ([np.array(v) for v in variables], [np.zeros(v.shape, "float32") for v in variables])
+    weights, velocities = (
+        [np.array(v) for v in variables],
+        [np.zeros(v.shape, "float32") for v in variables],
+    )
     stage_of = [index // 2 * stages // layers for index in range(len(variables))]
     for _ in range(2):
         history = [[weight.copy()] for weight in weights]
         for number in range(len(data[0]) // batch):
-            used = [history[i][max(0, number - (stages - 1 - stage_of[i]))] for i in range(len(weights))]
+            used = [
+                history[i][max(0, number - (stages - 1 - stage_of[i]))] for i in range(len(weights))
+            ]
             model.set_weights(used)
             samples = slice(number * batch, (number + 1) * batch)
             with tf.GradientTape() as tape:
-                loss = tf.reduce_mean((model(data[0][samples]) - data[1][samples]) ** 2) + tf.add_n(model.losses)
+                loss = tf.reduce_mean((model(data[0][samples]) - data[1][samples]) ** 2) + tf.add_n(
+                    model.losses
+                )
             for i, gradient in enumerate(tape.gradient(loss, variables)):
                 velocities[i] = momentum * velocities[i] - rate * gradient.numpy()
                 weights[i] = weights[i] + velocities[i]
@@ -114,7 +134,9 @@ def test_stash_is_sgd_with_the_delay_of_each_stage():
 
 @on_ranks(Layout(1, 4))
 def test_one_stage_is_the_plain_model():
-    """With one stage, "stale" is "spectrain", which predicts 0 steps ahead; with one micro-batch, "gpipe" is "1f1b"."""
+    """With one stage, "stale" is "spectrain", which predicts 0 steps ahead; with one micro-batch,
+    "gpipe" is "1f1b".
+    """
     data = some_data(48)
     plain = compiled(chain(2))
     expected = fit(plain, data)
@@ -133,7 +155,11 @@ def test_asynchronous_schedules_learn():
         ("spectrain", LARS(0.5, trust_coefficient=0.05)),
         ("stash", keras.optimizers.Adam(0.01)),
     ):
-        history = fit(compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer), some_data(48), epochs=8)
+        history = fit(
+            compiled(PipelineModel(branching(), 2, schedule, 2, "parameters"), optimizer),
+            some_data(48),
+            epochs=8,
+        )
         assert history["loss"][-1] < history["loss"][0], schedule
 
 
@@ -147,7 +173,8 @@ def test_several_rounds_at_once_and_data_of_unknown_length():
     single, several = model(), model(steps_per_execution=8)  # of 11 rounds, and those that drain
     start = single.model.get_weights()
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Your input ran out of data")  # Keras 3, where the length is not known
+        # Keras 3, where the length is not known.
+        warnings.filterwarnings("ignore", "Your input ran out of data")
         single.fit(dataset.filter(lambda x, y: True), epochs=2, shuffle=False, verbose=0)
     of_unknown_length = single.model.get_weights()
     reset(single, start)
@@ -161,10 +188,14 @@ def test_several_rounds_at_once_and_data_of_unknown_length():
 
 
 def check_traces_once(model, data):
-    """Rounds that fill the stages, one that runs, those that drain: traced in the first epoch, and not again."""
+    """Rounds that fill the stages, one that runs, those that drain: traced in the first epoch, and
+    not again.
+    """
     fit(model, data, epochs=3)
     runner = model._hidden.runner
-    steps, count = (runner._compiled.values(), 5) if model.schedule == "spectrain" else ([runner._run], 1)
+    steps, count = (
+        (runner._compiled.values(), 5) if model.schedule == "spectrain" else ([runner._run], 1)
+    )
     assert [step.experimental_get_tracing_count() for step in steps] == [1] * count
 
 
@@ -179,11 +210,16 @@ class Each(keras.callbacks.Callback):
 
 @on_ranks(Layout(1, 4))
 def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
-    """Each batch holds its number, and the model is the identity: the loss is 0 only between outputs and labels of one batch."""
+    """Each batch holds its number, and the model is the identity: the loss is 0 only between
+    outputs and labels of one batch.
+    """
     x = np.repeat(np.arange(1, 13, dtype="float32"), 4)[:, None] * np.ones((1, 3), "float32")
-    for schedule in ("spectrain", "gpipe", "1f1b"):  # "stale" and "stash" differ from the first only in the weights that they read
+    # "stale" and "stash" differ from the first only in the weights that they read.
+    for schedule in ("spectrain", "gpipe", "1f1b"):
         layers = [L.Dense(3, use_bias=False, kernel_initializer="identity") for _ in range(4)]
-        model = PipelineModel(keras.Sequential([keras.Input((3,)), *layers]), 4, schedule, 2, [1] * 4)
+        model = PipelineModel(
+            keras.Sequential([keras.Input((3,)), *layers]), 4, schedule, 2, [1] * 4
+        )
         model.compile(keras.optimizers.SGD(0.0, momentum=0.9), "mse", metrics=["mae"])
         each = Each()
         fit(model, (x, x), callbacks=[each])
@@ -197,18 +233,39 @@ def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
 @on_ranks(Layout(1, 2))
 def test_bad_input():
     for create, kind, facts in (
-        (lambda: PipelineModel(chain(1), 2, balance="parameters"), InvalidArgumentError, {"stages": 2, "layers": 1}),
+        (
+            lambda: PipelineModel(chain(1), 2, balance="parameters"),
+            InvalidArgumentError,
+            {"stages": 2, "layers": 1},
+        ),
         (lambda: PipelineModel(chain(), ["CPU:7"]), InvalidArgumentError, {"devices": ["CPU:7"]}),
         (lambda: PipelineModel(chain(), -1), InvalidArgumentError, {"devices": -1}),
         (lambda: PipelineModel(chain(), 2, "dapple"), InvalidArgumentError, {"schedule": "dapple"}),
-        (lambda: PipelineModel(chain(), 2, balance=[1, 1]), InvalidArgumentError, {"balance": [1, 1], "layers": 4}),
-        (lambda: PipelineModel(chain(), 2, balance="bytes"), InvalidArgumentError, {"balance": "bytes"}),
-        (lambda: PipelineModel(shared(), 2, balance=[2, 3]), UnsupportedError, {"layer": "twice", "stages": (0, 1)}),
-        (lambda: PipelineModel(keras.Sequential([L.Dense(1)]), 2), UnsupportedError, {"model": "Sequential"}),
+        (
+            lambda: PipelineModel(chain(), 2, balance=[1, 1]),
+            InvalidArgumentError,
+            {"balance": [1, 1], "layers": 4},
+        ),
+        (
+            lambda: PipelineModel(chain(), 2, balance="bytes"),
+            InvalidArgumentError,
+            {"balance": "bytes"},
+        ),
+        (
+            lambda: PipelineModel(shared(), 2, balance=[2, 3]),
+            UnsupportedError,
+            {"layer": "twice", "stages": (0, 1)},
+        ),
+        (
+            lambda: PipelineModel(keras.Sequential([L.Dense(1)]), 2),
+            UnsupportedError,
+            {"model": "Sequential"},
+        ),
     ):
         with refused(kind, **facts) as caught:
             create()
-        assert "devices" not in facts or "'CPU:1']" in str(caught.value)  # it lists the devices that exist
+        # It lists the devices that exist.
+        assert "devices" not in facts or "'CPU:1']" in str(caught.value)
     with refused(UnsupportedError, optimizer="Adagrad"):
         fit(compiled(PipelineModel(chain(), 2), keras.optimizers.Adagrad()), some_data())
     with refused(InvalidArgumentError, batch_size=4, microbatches=3):

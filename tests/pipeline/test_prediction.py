@@ -23,7 +23,9 @@ L2 = 0.01
 def test_no_step_is_no_prediction():
     weight = tf.constant([1.0, 2.0])
     assert predict_weights([weight], [tf.ones([2])], 0)[0] is weight
-    np.testing.assert_allclose(predict_weights([weight], [tf.constant([0.5, -1.0])], 3)[0], [2.5, -1.0])
+    np.testing.assert_allclose(
+        predict_weights([weight], [tf.constant([0.5, -1.0])], 3)[0], [2.5, -1.0]
+    )
 
 
 OPTIMIZERS = {
@@ -31,7 +33,9 @@ OPTIMIZERS = {
     "wrapped": lambda: GlobalClip(keras.optimizers.SGD(0.1, momentum=0.9), clipnorm=100.0),
     "Adam": lambda: keras.optimizers.Adam(0.1),
     "AdamW": lambda: keras.optimizers.AdamW(0.1, weight_decay=0.0),
-    "a schedule": lambda: keras.optimizers.Adam(keras.optimizers.schedules.PiecewiseConstantDecay([9999], [0.1, 1.0])),
+    "a schedule": lambda: keras.optimizers.Adam(
+        keras.optimizers.schedules.PiecewiseConstantDecay([9999], [0.1, 1.0])
+    ),
     "LARS": lambda: LARS(0.1, momentum=0.9, trust_coefficient=1e-4),
 }
 
@@ -45,7 +49,9 @@ def test_the_update_that_is_repeated(name):
     for _ in range(200):
         optimizer.apply_gradients([(tf.constant([[0.5, -3.0]]), variable)])
     weight = unwrap(variable)
-    predicted = predict_weights([weight.read_value()], [smoothed_update(optimizer)(variable)], 4)[0].numpy()
+    predicted = predict_weights([weight.read_value()], [smoothed_update(optimizer)(variable)], 4)[
+        0
+    ].numpy()
     before = weight.numpy()
     for _ in range(4):
         optimizer.apply_gradients([(tf.constant([[0.5, -3.0]]), variable)])
@@ -62,7 +68,9 @@ def test_optimizers_that_repeat_nothing(caplog):
 
 
 class Reference:
-    """A pipeline of layers tanh(x W + b), the last one linear, under the mean squared error and L2, clock by clock."""
+    """A pipeline of layers tanh(x W + b), the last one linear, under the mean squared error and L2,
+    clock by clock.
+    """
 
     def __init__(self, weights, stages, schedule, rate=0.1, momentum=0.9):
         self.stages, self.schedule, self.rate, self.momentum = stages, schedule, rate, momentum
@@ -85,13 +93,19 @@ class Reference:
         return staleness[k]
 
     def weights(self, k, steps):
-        return [w + (steps * v if self.schedule == "spectrain" else 0) for w, v in zip(self.w[k], self.v[k], strict=True)]
+        return [
+            w + (steps * v if self.schedule == "spectrain" else 0)
+            for w, v in zip(self.w[k], self.v[k], strict=True)
+        ]
 
     def is_last(self, k, n):
         return k == self.stages - 1 and 2 * (n + 1) == len(self.w[k])
 
     def forward(self, k, i, x, y):
-        weights, ends = self.weights(k, self.steps(k, i, self.s.forward)), [self.moving.pop(i) if k else x]
+        weights, ends = (
+            self.weights(k, self.steps(k, i, self.s.forward)),
+            [self.moving.pop(i) if k else x],
+        )
         for n, (kernel, bias) in enumerate(zip(weights[::2], weights[1::2], strict=True)):
             end = ends[-1] @ kernel + bias
             ends.append(end if self.is_last(k, n) else np.tanh(end))
@@ -102,7 +116,11 @@ class Reference:
 
     def backward(self, k, i):
         ends, stashed = self.activations.pop((k, i))
-        weights = stashed if self.schedule == "stash" else self.weights(k, self.steps(k, i, self.s.backward))
+        weights = (
+            stashed
+            if self.schedule == "stash"
+            else self.weights(k, self.steps(k, i, self.s.backward))
+        )
         back, gradients = self.back.pop(i), []
         for n in reversed(range(len(ends) - 1)):
             back = back if self.is_last(k, n) else back * (1 - ends[n + 1] ** 2)
@@ -113,13 +131,17 @@ class Reference:
         self.update(k, i, gradients)
 
     def update(self, k, i, gradients):
-        self.v[k] = [self.momentum * v - self.rate * g for v, g in zip(self.v[k], gradients, strict=True)]
+        self.v[k] = [
+            self.momentum * v - self.rate * g for v, g in zip(self.v[k], gradients, strict=True)
+        ]
         self.w[k] = [w + v for w, v in zip(self.w[k], self.v[k], strict=True)]
 
 
 def tanh_chain(layers):
     options = {"activation": "tanh", "kernel_regularizer": keras.regularizers.L2(L2)}
-    return keras.Sequential([keras.Input((6,)), *(dense(6, seed, **options) for seed in range(layers - 1)), dense(1, 9)])
+    return keras.Sequential(
+        [keras.Input((6,)), *(dense(6, seed, **options) for seed in range(layers - 1)), dense(1, 9)]
+    )
 
 
 @on_ranks(Layout(1, 4))
@@ -137,7 +159,10 @@ def test_spectrain_matches_the_reference():
 
 @on_ranks(Layout(1, 4))
 def test_stages_on_one_device_are_kept_in_order():
-    """An update must wait until a pass has read the weights; the race is likeliest if all stages share a device."""
+    """An update must wait until a pass has read the weights.
+
+    The race is likeliest if all stages share a device.
+    """
     x, y = some_data(60)
     pipeline = PipelineModel(tanh_chain(8), ["CPU:0"] * 4, "stale", balance=[2] * 4)
     model = compiled(pipeline, keras.optimizers.SGD(0.05, momentum=0.9))

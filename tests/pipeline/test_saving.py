@@ -36,7 +36,9 @@ def test_a_saved_model_resumes():
 
 
 def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
-    model = compiled(PipelineModel(chain(), 2, "stale", balance=[2, 2]), keras.optimizers.Adam(0.01))
+    model = compiled(
+        PipelineModel(chain(), 2, "stale", balance=[2, 2]), keras.optimizers.Adam(0.01)
+    )
     fit(model, some_data())
     variables = [unwrap(v) for v in model.model.trainable_variables]
     assert [v.device[-5:] for v in variables] == ["CPU:0"] * 4 + ["CPU:1"] * 4
@@ -44,18 +46,27 @@ def check_weights_and_optimizer_state_are_on_the_devices_of_their_stages():
     for slot in all_variables(model)[len(model.variables) :]:
         if tuple(slot.shape) in slot_devices:
             slot_devices[tuple(slot.shape)].add(slot.device[-5:])
-    assert slot_devices == {(6, 6): {"CPU:0", "CPU:1"}, (6,): {"CPU:0", "CPU:1"}, (6, 1): {"CPU:1"}, (1,): {"CPU:1"}}
+    assert slot_devices == {
+        (6, 6): {"CPU:0", "CPU:1"},
+        (6,): {"CPU:0", "CPU:1"},
+        (6, 1): {"CPU:1"},
+        (1,): {"CPU:1"},
+    }
 
 
 def check_evaluation_runs_on_the_devices_of_the_stages():
     model = compiled(PipelineModel(chain(), 2, balance=[2, 2]), jit_compile=True)
     assert model.get_compile_config()["jit_compile"] is True
     graph = tf.function(model.call).get_concrete_function(tf.TensorSpec([2, 6])).graph
-    assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == ["CPU:0"] * 2 + ["CPU:1"] * 2
+    assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == [
+        "CPU:0"
+    ] * 2 + ["CPU:1"] * 2
 
 
 def check_single_batches_and_interruptions():
-    """One batch is an epoch. "stale" and "1f1b" begin and end their epochs by the same code as these schedules."""
+    """One batch is an epoch. "stale" and "1f1b" begin and end their epochs by the same code as
+    these schedules.
+    """
     x, y = some_data(rows=4)
     plain = compiled(chain())
     plain.train_on_batch(x, y)
@@ -81,8 +92,16 @@ class Watch(keras.callbacks.Callback):
 def test_callbacks():
     data, watch = some_data(rows=24), Watch()
     model = compiled(PipelineModel(chain(), 3, "spectrain", balance="parameters"))
-    stop = keras.callbacks.EarlyStopping("val_loss", patience=0, restore_best_weights=True, baseline=-1.0)
-    history = fit(model, data, validation_data=data, epochs=5, callbacks=[watch, callbacks.LearningRateWarmup(1), stop])
+    stop = keras.callbacks.EarlyStopping(
+        "val_loss", patience=0, restore_best_weights=True, baseline=-1.0
+    )
+    history = fit(
+        model,
+        data,
+        validation_data=data,
+        epochs=5,
+        callbacks=[watch, callbacks.LearningRateWarmup(1), stop],
+    )
     assert watch.under_way == [1, 2, 2, 2, 2, 0] * len(history["loss"])
     with tempfile.TemporaryDirectory() as folder:
         fit(model, data, callbacks=[callbacks.CheckpointAndResume(folder)])

@@ -1,4 +1,6 @@
-"""Sync policies between pipelines that span ranks or are asynchronous, against NumPy or the plain model."""
+"""Sync policies between pipelines that span ranks or are asynchronous, against NumPy or the plain
+model.
+"""
 
 import itertools
 import os
@@ -17,7 +19,15 @@ from tests.pipeline.test_pipeline_model import assert_close, compiled
 from tests.pipeline.test_prediction import tanh_chain
 from tests.references import once
 from tests.step.feature_sets import before_batch, interrupt, Interrupted
-from tests.sync.test_combinations import distance, federated, overflowing, scaled, train, train_and_resume, XLA
+from tests.sync.test_combinations import (
+    distance,
+    federated,
+    overflowing,
+    scaled,
+    train,
+    train_and_resume,
+    XLA,
+)
 from tests.sync.test_local_sgd import between_hosts, some_rows
 from tests.training import dense, some_data
 from tfdist import HierarchicalStrategy
@@ -32,7 +42,10 @@ FOUR = Layout(4, 1, "mpi")
 
 
 def diloco(schedule, rounds):
-    """Two pipelines of two stages on their halves of `DATA`; each round lists the batches between which they drain."""
+    """Two pipelines of two stages on their halves of `DATA`.
+
+    Each round lists the batches between which they drain.
+    """
     pipelines = [Accumulating(2, schedule, 2) for _ in range(2)]
     start = [w for stage in pipelines[0].w for w in stage]
     velocity = [0] * len(start)
@@ -40,7 +53,13 @@ def diloco(schedule, rounds):
         for half, pipeline in enumerate(pipelines):
             pipeline.w = [[w.copy() for w in stage] for stage in (start[:2], start[2:])]
             for first, stop in itertools.pairwise(drains):
-                pipeline.train(*(each[np.arange(28).reshape(7, 2, 2)[first:stop, half].ravel()] for each in DATA), 1)
+                pipeline.train(
+                    *(
+                        each[np.arange(28).reshape(7, 2, 2)[first:stop, half].ravel()]
+                        for each in DATA
+                    ),
+                    1,
+                )
         for i, w in enumerate(start):
             delta = w - np.mean([each.w[i // 2][i % 2] for each in pipelines], 0)
             velocity[i] = 0.9 * velocity[i] + delta
@@ -50,10 +69,14 @@ def diloco(schedule, rounds):
 
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_asynchronous_pipelines_drain_for_each_round():
-    strategy = HierarchicalStrategy(sync=DiLoCo(4), pipelined=int(os.environ["OMPI_COMM_WORLD_SIZE"]) // 2)
+    strategy = HierarchicalStrategy(
+        sync=DiLoCo(4), pipelined=int(os.environ["OMPI_COMM_WORLD_SIZE"]) // 2
+    )
     model = staged(strategy, sgd, "spectrain")
     evaluate = Once(1, lambda logs: model.evaluate(*DATA, verbose=0))  # which ends a round
-    assert_close(trained(model, evaluate), diloco("spectrain", [(0, 2), (2, 6), (6, 7), (0, 4), (4, 7)]))
+    assert_close(
+        trained(model, evaluate), diloco("spectrain", [(0, 2), (2, 6), (6, 7), (0, 4), (4, 7)])
+    )
 
 
 @on_ranks(FOUR)
@@ -66,12 +89,19 @@ def test_asynchronous_pipelines_resume_within_a_round():
 
     with pytest.raises(InterruptedError):
         trained(model, CheckpointAndResume("run", every_steps=3), Interrupt())
-    found = trained(model, CheckpointAndResume("run", every_steps=3), keras.callbacks.LambdaCallback(on_train_begin=evaluate))
+    found = trained(
+        model,
+        CheckpointAndResume("run", every_steps=3),
+        keras.callbacks.LambdaCallback(on_train_begin=evaluate),
+    )
     assert_close(found, diloco("stash", [(0, 3, 4), (4, 7)] * 2))
 
 
 def over_ranks(build, balance, microbatches=2, **options):
-    return {"build": lambda: PipelineModel(build(), None, "1f1b", microbatches, balance), "options": {"pipelined": 2, **options}}
+    return {
+        "build": lambda: PipelineModel(build(), None, "1f1b", microbatches, balance),
+        "options": {"pipelined": 2, **options},
+    }
 
 
 def four_calls():
@@ -86,24 +116,45 @@ def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
         return scaled(global_clipnorm=0.3, use_ema=True, ema_momentum=0.5)
 
     def noting(losses):
-        return keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: losses.append(float(logs["loss"])))
+        return keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs: losses.append(float(logs["loss"]))
+        )
 
     sync, data, losses = DiLoCo(4, start_step=1), some_rows(55), []
-    saving = [CheckpointAndResume("whole", every_steps=3), snapshot("whole", "part", after_steps=7 + 5), noting(losses)]
+    saving = [
+        CheckpointAndResume("whole", every_steps=3),
+        snapshot("whole", "part", after_steps=7 + 5),
+        noting(losses),
+    ]
     found = train(sync, optimizer, **over_ranks(four_calls, [2, 2]), data=data, callbacks=saving)
     by_rank = found.distribute_strategy.extended.group.all_gather_stacked(np.array(losses))
     np.testing.assert_array_equal(by_rank[::2], by_rank[1::2])  # first stages log the loss too
     with between_hosts(ranks_a_host=2):
         expected = train(DiLoCo(4, start_step=1, scope="hosts"), optimizer, four_calls, data=data)
     assert distance(found, expected) < 1e-5
-    np.testing.assert_allclose(found.history.history["loss"], expected.history.history["loss"], rtol=1e-4)
-    other = train(sync, optimizer, **over_ranks(four_calls, [3, 1]), data=data, callbacks=[CheckpointAndResume("part")])
+    np.testing.assert_allclose(
+        found.history.history["loss"], expected.history.history["loss"], rtol=1e-4
+    )
+    other = train(
+        sync,
+        optimizer,
+        **over_ranks(four_calls, [3, 1]),
+        data=data,
+        callbacks=[CheckpointAndResume("part")],
+    )
     assert other.history.epoch == [1]
     assert distance(other, expected) < 1e-5
 
 
 def normalized(momentum=0.0):
-    return keras.Sequential([keras.Input((6,)), keras.layers.BatchNormalization(momentum=momentum), dense(4, 1), dense(1, 2)])
+    return keras.Sequential(
+        [
+            keras.Input((6,)),
+            keras.layers.BatchNormalization(momentum=momentum),
+            dense(4, 1),
+            dense(1, 2),
+        ]
+    )
 
 
 def two_layers():
@@ -122,14 +173,23 @@ def test_stages_stream_compressed_fragments():
     settings = over_ranks(four_calls, [2, 2], 1, compression="int8")
     with between_hosts(ranks_a_host=2):
         found = train_and_resume("fragments", DiLoCo(4, fragments=4), **settings)
-        assert 0 < distance(found, train(DiLoCo(4, fragments=4, scope="hosts"), build=four_calls)) < 0.02
+        assert (
+            0
+            < distance(found, train(DiLoCo(4, fragments=4, scope="hosts"), build=four_calls))
+            < 0.02
+        )
 
 
 @on_ranks(FOUR)
 def test_stages_compress_their_deltas_and_average_statistics():
     data = some_rows(56)
     with between_hosts(ranks_a_host=2):
-        found = train_and_resume("deltas", LocalSGD(4), **over_ranks(normalized, [2, 1], 1, compression="int8"), data=data)
+        found = train_and_resume(
+            "deltas",
+            LocalSGD(4),
+            **over_ranks(normalized, [2, 1], 1, compression="int8"),
+            data=data,
+        )
     np.testing.assert_allclose(found.model.get_weights()[2], data[0][-8:].mean(0), atol=1e-6)
 
 
@@ -139,15 +199,25 @@ def test_the_pipelines_of_a_host_shard_and_accumulate_together():
         return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
 
     sync, data = LocalSGD(3, scope="hosts"), tuple(each[:48] for each in overflowing(9))
-    expected = once("one host", lambda: trained(compiled(two_layers(), optimizer()), data=data, batch_size=8))
-    found = train(sync, optimizer, **over_ranks(two_layers, [1, 1], 1, shard_optimizer="hosts"), data=data, **XLA)
+    expected = once(
+        "one host", lambda: trained(compiled(two_layers(), optimizer()), data=data, batch_size=8)
+    )
+    found = train(
+        sync,
+        optimizer,
+        **over_ranks(two_layers, [1, 1], 1, shard_optimizer="hosts"),
+        data=data,
+        **XLA,
+    )
     assert_close(found.model.get_weights(), expected)
     with refused(UnsupportedError, model="Sequential", pipelined=2):
         train(sync, options={"pipelined": 2})
     with between_hosts(), refused(UnsupportedError, pipeline_across_hosts=(0, 1)):
         HierarchicalStrategy(sync=sync, pipelined=2)
     with refused(UnsupportedError, outer_optimizer="SGD"):
-        HierarchicalStrategy(sync=LocalSGD(2, outer_optimizer=sgd(global_clipnorm=1.0)), pipelined=2)
+        HierarchicalStrategy(
+            sync=LocalSGD(2, outer_optimizer=sgd(global_clipnorm=1.0)), pipelined=2
+        )
 
 
 @on_ranks(Layout(2, 2, "mpi"))
@@ -173,12 +243,23 @@ def test_pipelines_share_out_simulated_clients():
 
     def run(**settings):
         batches = tf.data.Dataset.from_tensor_slices(some_rows(53)).batch(8)
-        sync = FederatedAveraging(clients=[batches.skip(n).take(1) for n in range(7)], outer_optimizer=sgd())
+        sync = FederatedAveraging(
+            clients=[batches.skip(n).take(1) for n in range(7)], outer_optimizer=sgd()
+        )
         return train(sync, optimizer, **settings)
 
-    settings = {"build": lambda: PipelineModel(two_layers(), None, "stash", balance=[1, 1]), "options": {"pipelined": 2}}
+    settings = {
+        "build": lambda: PipelineModel(two_layers(), None, "stash", balance=[1, 1]),
+        "options": {"pipelined": 2},
+    }
     with pytest.raises(Interrupted):
-        run(**settings, callbacks=[CheckpointAndResume("clients", every_steps=1), before_batch(1, 1, interrupt)])
+        run(
+            **settings,
+            callbacks=[
+                CheckpointAndResume("clients", every_steps=1),
+                before_batch(1, 1, interrupt),
+            ],
+        )
     found = run(**settings, callbacks=[CheckpointAndResume("clients", every_steps=1)])
     assert found.history.epoch == [1]
     assert distance(found, run(build=two_layers)) < 1e-5
@@ -189,15 +270,22 @@ def test_sharded_kfac_of_a_host_resumes():
     def optimizer():
         return KFAC(0.01, damping=0.3, factor_update_steps=1, inverse_update_steps=2)
 
-    strategy = HierarchicalStrategy(sync=LocalSGD(4, scope="hosts"), pipelined=2, shard_optimizer="hosts")
+    strategy = HierarchicalStrategy(
+        sync=LocalSGD(4, scope="hosts"), pipelined=2, shard_optimizer="hosts"
+    )
     found = resumed(staged(strategy, optimizer), staged(strategy, optimizer))
-    assert_close(found, once("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer()))))
+    assert_close(
+        found, once("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer())))
+    )
 
 
 @on_ranks(FOUR)
 def test_an_unfinished_client_resumes_with_its_own_statistics():
     settings = over_ranks(lambda: normalized(0.9), [2, 1], 1)
-    saving = [CheckpointAndResume("whole", every_steps=1), snapshot("whole", "part", after_steps=4 + 2)]
+    saving = [
+        CheckpointAndResume("whole", every_steps=1),
+        snapshot("whole", "part", after_steps=4 + 2),
+    ]
     whole = train(federated(), **settings, callbacks=saving)
     found = train(federated(), **settings, callbacks=[CheckpointAndResume("part", every_steps=1)])
     assert found.history.epoch == [1]

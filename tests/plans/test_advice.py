@@ -4,10 +4,22 @@ import pathlib
 
 import pytest
 
-from tfdist.plans.advice import advise, Compression, DGC, Job, predict_settings, sample_shapes, Setting
+from tfdist.plans.advice import (
+    advise,
+    Compression,
+    DGC,
+    Job,
+    predict_settings,
+    sample_shapes,
+    Setting,
+)
 from tfdist.plans.cost import Link, Network
 
-COMPRESSIONS = {"bf16": Compression(2, 0.01), "int8": Compression(4, 0.03, 2), "powersgd": Compression(60, 0.2, 1)}
+COMPRESSIONS = {
+    "bf16": Compression(2, 0.01),
+    "int8": Compression(4, 0.03, 2),
+    "powersgd": Compression(60, 0.2, 1),
+}
 MODEL = (33_000_000,) * 3 + (1_000_000,)  # 100 MB; the last bucket is small
 
 
@@ -31,7 +43,9 @@ def network(bytes_per_s):
     ],
 )
 def test_recommendation(bytes_per_s, step_s, memory_bytes, taken):
-    found = predict_settings(Job(MODEL, hosts=2, ranks_per_host=2, step_s=step_s), network(bytes_per_s), COMPRESSIONS)
+    found = predict_settings(
+        Job(MODEL, hosts=2, ranks_per_host=2, step_s=step_s), network(bytes_per_s), COMPRESSIONS
+    )
     advised = advise(found, memory_bytes)
     assert (advised and advised.write) == taken, found
 
@@ -40,9 +54,13 @@ def test_predictions_by_hand():
     """Two ranks on two hosts: each sends half of the array, twice."""
     wire = Network(Link(0, 1e12), Link(0, 1e8), 1e12)
     found = {
-        each.write: each for each in predict_settings(Job([10**7] * 10, 2, 1, step_s=0.3), wire, {"bf16": Compression(2, 0.1)})
+        each.write: each
+        for each in predict_settings(
+            Job([10**7] * 10, 2, 1, step_s=0.3), wire, {"bf16": Compression(2, 0.1)}
+        )
     }
-    assert found[""].step_s == pytest.approx(0.3 + 1.0 - 0.2, rel=0.01)  # two thirds of a step hide some of it
+    # Two thirds of a step hide some of it.
+    assert found[""].step_s == pytest.approx(0.3 + 1.0 - 0.2, rel=0.01)
     assert found["compression='bf16'"].step_s == pytest.approx(0.4 + 0.5 - 0.4 * 2 / 3, rel=0.01)
     assert found["shard_optimizer=True"].step_s == pytest.approx(0.3 + 0.5 - 0.2 + 0.5, rel=0.01)
     assert found["sync=tfdist.sync.LocalSGD(8)"].step_s == pytest.approx(0.3 + 1.0 / 8, rel=0.01)
@@ -54,7 +72,10 @@ def test_predictions_by_hand():
 def test_the_overhead_is_paid_per_exchange():
     wire, twice = network(1e9), {"powersgd": Compression(60, 0.0, messages=2)}
     without, with_cost = (
-        {each.write: each.step_s for each in predict_settings(Job([10**6], 2, 1, 0.1, exchange_s=cost_s), wire, twice)}
+        {
+            each.write: each.step_s
+            for each in predict_settings(Job([10**6], 2, 1, 0.1, exchange_s=cost_s), wire, twice)
+        }
         for cost_s in (0, 0.05)
     )
     more_s = {write: with_cost[write] - without[write] for write in with_cost}
@@ -65,7 +86,9 @@ def test_the_overhead_is_paid_per_exchange():
 
 
 def test_one_process_needs_nothing():
-    assert [each.write for each in predict_settings(Job(MODEL, 1, 1, 0.1), network(1e9), COMPRESSIONS)] == [""]
+    assert [
+        each.write for each in predict_settings(Job(MODEL, 1, 1, 0.1), network(1e9), COMPRESSIONS)
+    ] == [""]
     same = [Setting("a", 2, 1.0, 0, 0), Setting("b", 1, 1.05, 0, 0), Setting("c", 0, 1.2, 0, 0)]
     assert advise(same).write == "b"
 
@@ -77,20 +100,26 @@ def test_the_default_is_left_where_nothing_is_clearly_faster():
 
 def predicted(compressions, **changed):
     job = Job([9 * 10**7, 10**7], 2, 1, step_s=3.0)._replace(**changed)
-    return {each.write: each for each in predict_settings(job, Network(Link(0, 1e15), Link(0, 1e8), 1e15), compressions)}
+    return {
+        each.write: each
+        for each in predict_settings(job, Network(Link(0, 1e15), Link(0, 1e8), 1e15), compressions)
+    }
 
 
 def test_nothing_hides_packing_copying_and_the_last_bucket():
     found = predicted({"none": Compression(1, 0.2), "int8": Compression(4, 0.7)}, copy_s=4e-9)
     assert found[""].step_s == pytest.approx(3 + 0.2 + 0.4 + 0.1)
-    assert (found[""].low_s, found[""].high_s) == pytest.approx((3.1 / 1.15 + 0.6 / 1.5, 3.1 * 1.15 + 0.6 * 1.5))
+    assert (found[""].low_s, found[""].high_s) == pytest.approx(
+        (3.1 / 1.15 + 0.6 / 1.5, 3.1 * 1.15 + 0.6 * 1.5)
+    )
     assert found["compression='int8'"].step_s == pytest.approx(3 + 0.7 + 0.1 + 0.025)
     assert "compression='none'" not in found
 
 
 def test_combinations():
     found = predicted({**COMPRESSIONS, "dgc": Compression(300, 0.1)})
-    assert found["shard_optimizer=True, compression='int8'"].sent_bytes == 10**8 * (1 / 8 + 1 / 2)  # weights travel whole
+    # Weights travel whole.
+    assert found["shard_optimizer=True, compression='int8'"].sent_bytes == 10**8 * (1 / 8 + 1 / 2)
     assert found["sync=tfdist.sync.BoundedStaleness(3), compression='int8'"].sent_bytes == 10**8 / 4
     assert [write for write in found if "dgc" in write.lower()] == [DGC]
     assert not any("sync" in write and "powersgd" in write for write in found)
@@ -103,7 +132,9 @@ def test_dgc_is_a_mild_change_only_from_momentum_sgd():
         assert "flush_momentum=True" in advise(list(found.values())).write
 
 
-@pytest.mark.parametrize("shapes", [[(4096, 4096), (4096,)] * 300, [(10**10,)], [(8, 8)] * 999, [(3, 3, 4096, 4096), ()]])
+@pytest.mark.parametrize(
+    "shapes", [[(4096, 4096), (4096,)] * 300, [(10**10,)], [(8, 8)] * 999, [(3, 3, 4096, 4096), ()]]
+)
 def test_a_sample_is_quick_to_time(shapes):
     sample = sample_shapes(shapes)
     assert 0 < len(sample) <= 24
@@ -111,12 +142,26 @@ def test_a_sample_is_quick_to_time(shapes):
 
 
 def test_every_codec_is_within_25_percent_of_the_benchmark():
-    stored = json.loads((pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "advice.json").read_text())["found"]
-    writes = {"default": "", "dgc": DGC, **{name: f"compression={name!r}" for name in ("bf16", "fp16", "int8", "powersgd")}}
+    stored = json.loads(
+        (pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "advice.json").read_text()
+    )["found"]
+    writes = {
+        "default": "",
+        "dgc": DGC,
+        **{name: f"compression={name!r}" for name in ("bf16", "fp16", "int8", "powersgd")},
+    }
     assert stored
     for case in stored.values():
         codecs = {name: Compression(**each) for name, each in case["compressions"].items()}
-        found = {each.write: each for each in predict_settings(Job(**case["job"]), Network.from_dict(case["network"]), codecs)}
+        found = {
+            each.write: each
+            for each in predict_settings(
+                Job(**case["job"]), Network.from_dict(case["network"]), codecs
+            )
+        }
         for name, write in writes.items():
             assert 1000 * found[write].step_s == pytest.approx(case["measured_ms"][name], rel=0.25)
-        assert 1000 * found["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s > case["measured_ms"]["local+int8"]
+        assert (
+            1000 * found["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s
+            > case["measured_ms"]["local+int8"]
+        )

@@ -23,12 +23,17 @@ def test_assignments(costs, ranks, expected):
 
 
 def busiest(costs, ranks, found):
-    return max(sum(cost for cost, rank in zip(costs, found, strict=True) if rank == each) for each in range(ranks))
+    return max(
+        sum(cost for cost, rank in zip(costs, found, strict=True) if rank == each)
+        for each in range(ranks)
+    )
 
 
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
 def test_the_highest_load_is_within_grahams_bound(costs, ranks):
-    best = min(busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs)))
+    best = min(
+        busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs))
+    )
     new = busiest(costs, ranks, assign_to_ranks(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9
 

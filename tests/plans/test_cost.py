@@ -13,7 +13,9 @@ WIRE = Network(Link(1e-5, 1e10), Link(ALPHA, 1 / BETA), add_bytes_per_s=1e30)
 
 
 def hosts(count, per_host=1):
-    return tuple(tuple(range(first, first + per_host)) for first in range(0, count * per_host, per_host))
+    return tuple(
+        tuple(range(first, first + per_host)) for first in range(0, count * per_host, per_host)
+    )
 
 
 @pytest.mark.parametrize("p", [2, 8, 16, 64])
@@ -36,19 +38,29 @@ def test_formula_of_the_fold():
 def test_formulas_of_hierarchical_plans(num_hosts, k):
     n, p = 1.6e7, num_hosts * k
     inside_s, out_s = 1e-10, BETA
-    parts = 2 * (k - 1) * (1e-5 + n / k * inside_s) + 2 * (num_hosts - 1) * (ALPHA + n / num_hosts * out_s)
-    masters = 4 * (k - 1) * (1e-5 + n / k * inside_s) + 2 * (num_hosts - 1) * (ALPHA + n / num_hosts * out_s)
+    parts = 2 * (k - 1) * (1e-5 + n / k * inside_s) + 2 * (num_hosts - 1) * (
+        ALPHA + n / num_hosts * out_s
+    )
+    masters = 4 * (k - 1) * (1e-5 + n / k * inside_s) + 2 * (num_hosts - 1) * (
+        ALPHA + n / num_hosts * out_s
+    )
     times_s = predict_s(hosts(num_hosts, k), n, WIRE)
     assert times_s["hierarchical"] == pytest.approx(parts)
     assert times_s["hierarchical_master"] == pytest.approx(masters)
-    assert profile_of("hierarchical", hosts(num_hosts, k)).across.sum() == pytest.approx(2 * (1 - k / p))
+    assert profile_of("hierarchical", hosts(num_hosts, k)).across.sum() == pytest.approx(
+        2 * (1 - k / p)
+    )
 
 
 def test_additions_are_hidden_but_for_the_last_chunk():
     network = Network(Link(0, 1e9), Link(0, 1e9), add_bytes_per_s=2e9, chunk_bytes=1000)
-    assert profile(ring(2, 8), [[0], [1]]).time_s(1e6, network) == pytest.approx(2 * 0.5e6 / 1e9 + 1000 / 2e9)
+    assert profile(ring(2, 8), [[0], [1]]).time_s(1e6, network) == pytest.approx(
+        2 * 0.5e6 / 1e9 + 1000 / 2e9
+    )
     slow = Network(Link(0, 1e9), Link(0, 1e9), add_bytes_per_s=0.5e9, chunk_bytes=1000)
-    assert profile(ring(2, 8), [[0], [1]]).time_s(1e6, slow) == pytest.approx(0.5e6 / 0.5e9 + 0.5e6 / 1e9 + 1000 / 0.5e9)
+    assert profile(ring(2, 8), [[0], [1]]).time_s(1e6, slow) == pytest.approx(
+        0.5e6 / 0.5e9 + 0.5e6 / 1e9 + 1000 / 0.5e9
+    )
 
 
 def test_ranks_of_a_host_share_its_link():
@@ -74,7 +86,13 @@ def test_a_network_is_written_and_read():
 
 
 @pytest.mark.parametrize(
-    "change", [{"inside": {}}, {"add_bytes_per_s": 0}, {"speed": 1}, {"across": {"latency_s": -1, "bytes_per_s": 1}}]
+    "change",
+    [
+        {"inside": {}},
+        {"add_bytes_per_s": 0},
+        {"speed": 1},
+        {"across": {"latency_s": -1, "bytes_per_s": 1}},
+    ],
 )
 def test_invalid_networks(change):
     with refused(InvalidArgumentError, network={**WIRE.to_dict(), **change}):

@@ -31,7 +31,10 @@ def test_each_rank_gets_the_sum_of_all(size):
             elif (turn.source, rank) in sent:
                 received = sent.pop((turn.source, rank))
                 assert not turn.adds or not received & has[rank]  # nothing is counted twice
-                has[rank], at[rank] = (received | has[rank] if turn.adds else received), at[rank] + 1
+                has[rank], at[rank] = (
+                    (received | has[rank] if turn.adds else received),
+                    at[rank] + 1,
+                )
         assert at != before, "deadlock"
     assert has == [set(range(size))] * size
 

@@ -21,7 +21,10 @@ def test_no_other_interval_is_much_better(ranks, hours, write_s, restart_s):
     best = failures.slowdown(failures.interval_s)
     assert best >= 1
     if write_s < failures.job_mtbf_s / 2 and best < math.inf:
-        assert best <= 1.01 * min(failures.slowdown(failures.interval_s * factor) for factor in (0.3, 0.5, 0.8, 1.25, 2, 3))
+        assert best <= 1.01 * min(
+            failures.slowdown(failures.interval_s * factor)
+            for factor in (0.3, 0.5, 0.8, 1.25, 2, 3)
+        )
 
 
 def test_a_job_that_fails_constantly_never_ends():

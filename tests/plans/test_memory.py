@@ -1,4 +1,7 @@
-"""The memory estimate. To print its errors against benchmarks/memory.py: python -m tests.plans.test_memory"""
+"""The memory estimate.
+
+To print its errors against benchmarks/memory.py: python -m tests.plans.test_memory
+"""
 
 import json
 import pathlib
@@ -6,16 +9,30 @@ import re
 
 import pytest
 
-from tfdist.plans.memory import estimate_options, estimate_pipeline, fewest_hosts, Layer, Limits, Size, Training, Weight
+from tfdist.plans.memory import (
+    estimate_options,
+    estimate_pipeline,
+    fewest_hosts,
+    Layer,
+    Limits,
+    Size,
+    Training,
+    Weight,
+)
 
-STORED = json.loads((pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "memory.json").read_text())["cases"]
-MEASURED = {name: case for name, case in STORED.items() if "peak_mb" in case}  # a job that exceeded its limit has no peak
+STORED = json.loads(
+    (pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "memory.json").read_text()
+)["cases"]
+# A job that exceeded its limit has no peak.
+MEASURED = {name: case for name, case in STORED.items() if "peak_mb" in case}
 SLOTS = {"sgd": 0, "rmsprop": 1, "adagrad": 1, "adam": 2, "adamw": 2}
 KERNEL = 4 * 2048**2
 
 
 def dense(layers, width):
-    first, *others = (Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)]) for _ in range(layers))
+    first, *others = (
+        Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)]) for _ in range(layers)
+    )
     return [Layer(first.weights, first.saved * 2, sample_bytes=8 * width), *others]
 
 
@@ -28,7 +45,10 @@ def table(rows):
 
 
 def options(layers, batch_size=8, slots=2, hosts=1, ranks_per_host=4):
-    return {each.write: each for each in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))}
+    return {
+        each.write: each
+        for each in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))
+    }
 
 
 def estimate_of(name):
@@ -39,11 +59,15 @@ def estimate_of(name):
     if kind == "startup":
         return options(table(count), batch_size, 0, 1, ranks)[""]
     slots = SLOTS[rest[0].split()[0]]
-    return options(dense(count, width), batch_size, slots, 1, ranks)["" if rest[1] == "replicated" else f"{rest[1]}=True"]
+    return options(dense(count, width), batch_size, slots, 1, ranks)[
+        "" if rest[1] == "replicated" else f"{rest[1]}=True"
+    ]
 
 
 def compare(name, case):
-    """The estimated and the measured MB of the fullest rank, without the data: an array, and its tensors as x and as y."""
+    """The estimated and the measured MB of the fullest rank, without the data: an array, and its
+    tensors as x and as y.
+    """
     estimate, data_mb = estimate_of(name), 3 * case.get("x_mb", 0)
     in_fit = max(max(peaks) for phase, peaks in case["peak_mb"].items() if phase != "after fit")
     return {
@@ -63,7 +87,9 @@ def test_the_estimate_is_within_15_percent_of_the_benchmark(name):
 
 def test_what_each_option_divides():
     found = options(kernels(8), batch_size=17, hosts=2, ranks_per_host=2)
-    assert [(name, *(size / KERNEL for size in each.step_bytes[:3])) for name, each in found.items()] == [
+    assert [
+        (name, *(size / KERNEL for size in each.step_bytes[:3])) for name, each in found.items()
+    ] == [
         ("", 8, 8, 16),
         ("shard_optimizer='hosts'", 8, 8, 8),
         ("shard_optimizer=True", 8, 8, 4),
@@ -76,15 +102,25 @@ def test_what_each_option_divides():
 
 
 def test_owners_have_whole_variables_unless_one_exceeds_a_fair_share():
-    assert [options(kernels(count))["shard_optimizer=True"].step_bytes.optimizer_state / KERNEL for count in (5, 1)] == [4, 0.5]
+    assert [
+        options(kernels(count))["shard_optimizer=True"].step_bytes.optimizer_state / KERNEL
+        for count in (5, 1)
+    ] == [4, 0.5]
 
 
 def test_the_state_that_is_gathered_after_fit_must_fit():
-    assert options(kernels(64), ranks_per_host=16)["shard_optimizer=True"].device_bytes == 3 * 64 * KERNEL
+    assert (
+        options(kernels(64), ranks_per_host=16)["shard_optimizer=True"].device_bytes
+        == 3 * 64 * KERNEL
+    )
 
 
 def test_tied_frozen_and_quantized_weights():
-    layers = kernels(1) * 2 + kernels(1, is_trainable=False) + kernels(4, is_trainable=False, is_float=False, itemsize=1)
+    layers = (
+        kernels(1) * 2
+        + kernels(1, is_trainable=False)
+        + kernels(4, is_trainable=False, is_float=False, itemsize=1)
+    )
     assert options(layers)[""].step_bytes[:3] == (3 * KERNEL, KERNEL, 2 * KERNEL)
     assert options(layers)["shard_weights=True"].step_bytes.weights == 1.5 * KERNEL
 
@@ -103,13 +139,23 @@ def test_a_pipeline_is_as_large_as_its_fullest_stage():
 
 def test_the_fewest_hosts():
     job, limits = Training(kernels(64), 8, 2, 1, 2), Limits(device_bytes=0.5e9)
-    first = next(hosts for hosts in range(1, 99) if limits.cheapest(estimate_options(job._replace(hosts=hosts)), 2))
-    assert fewest_hosts(job, limits, 4096)[0] == fewest_hosts(job, limits, 2 * first)[0] == first > 2
+    first = next(
+        hosts
+        for hosts in range(1, 99)
+        if limits.cheapest(estimate_options(job._replace(hosts=hosts)), 2)
+    )
+    assert (
+        fewest_hosts(job, limits, 4096)[0] == fewest_hosts(job, limits, 2 * first)[0] == first > 2
+    )
     assert fewest_hosts(job, limits, 2 * first - 1) is None
-    assert fewest_hosts(job, limits._replace(host_bytes=2 * 64 * KERNEL), 4096) is None  # each rank builds the whole model
+    # Each rank builds the whole model.
+    assert fewest_hosts(job, limits._replace(host_bytes=2 * 64 * KERNEL), 4096) is None
 
 
 if __name__ == "__main__":
     for name, case in MEASURED.items():
-        errors = [f"{span} {ours:.0f} for {real} MB ({ours / real - 1:+.1%})" for span, (ours, real) in compare(name, case).items()]
+        errors = [
+            f"{span} {ours:.0f} for {real} MB ({ours / real - 1:+.1%})"
+            for span, (ours, real) in compare(name, case).items()
+        ]
         print(f"{name}: {'; '.join(errors)}")

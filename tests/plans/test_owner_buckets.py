@@ -23,22 +23,32 @@ def test_plans(sizes_bytes, dtypes, owners, buckets):
     assert plan_owner_buckets(sizes_bytes, dtypes, owners, 16) == buckets
 
 
-@given(st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(2, 5), st.integers(0, 200))
+@given(
+    st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(2, 5), st.integers(0, 200)
+)
 def test_padding_is_bounded(sizes_bytes, ranks, fusion_bytes):
     owners = assign_to_ranks(sizes_bytes, ranks)
     buckets = plan_owner_buckets(sizes_bytes, [F] * len(sizes_bytes), owners, fusion_bytes)
     assert sorted(index for bucket in buckets for index in bucket) == list(range(len(sizes_bytes)))
     for bucket in buckets[:-1]:
-        parts = [sum(sizes_bytes[index] for index in bucket if owners[index] == rank) for rank in set(owners)]
+        parts = [
+            sum(sizes_bytes[index] for index in bucket if owners[index] == rank)
+            for rank in set(owners)
+        ]
         assert max(parts) * len(parts) <= 1.05 * sum(parts)
 
 
-@given(st.lists(st.tuples(st.integers(0, 100), st.integers(0, 3)), min_size=1, max_size=20), st.integers(10**4, 10**6))
+@given(
+    st.lists(st.tuples(st.integers(0, 100), st.integers(0, 3)), min_size=1, max_size=20),
+    st.integers(10**4, 10**6),
+)
 def test_messages_are_bounded_and_add_no_padding(tensors, shard_bytes):
     sizes_bytes, owners = [1004 * size for size, _ in tensors], [owner for _, owner in tensors]
 
     def longest(chunks):
-        return max(sum(len(span) for index, span in chunks if owners[index] == owner) for owner in owners)
+        return max(
+            sum(len(span) for index, span in chunks if owners[index] == owner) for owner in owners
+        )
 
     messages = cut_owner_bucket(range(len(tensors)), sizes_bytes, owners, shard_bytes)
     chunks = [chunk for message in messages for chunk in message]

@@ -64,7 +64,9 @@ def test_plans_on_hosts_all_reduce(name, size):
     for per_host in {8} if size == 600 else {k for k in (1, 2, 3, 4, size) if size % k == 0}:
         for length in lengths(size):
             arrays = inputs(size, length)
-            assert (run(PLANS[name](hosts_of(size, per_host), length), arrays) == arrays.sum(0)).all()
+            assert (
+                run(PLANS[name](hosts_of(size, per_host), length), arrays) == arrays.sum(0)
+            ).all()
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 40), st.randoms())
@@ -111,10 +113,15 @@ def test_cost_of_binary_blocks(size):
         assert elements(plan) == 2 * (size - 1) * length
         if length >= size:
             between = sum(sizes[:-1])
-            assert messages(plan) == 2 * sum(block * (block.bit_length() - 1) for block in sizes) + 2 * between
+            assert (
+                messages(plan)
+                == 2 * sum(block * (block.bit_length() - 1) for block in sizes) + 2 * between
+            )
 
 
-@pytest.mark.parametrize(("size", "per_host"), [(4, 2), (6, 3), (8, 4), (12, 2), (16, 1), (16, 16), (600, 8)])
+@pytest.mark.parametrize(
+    ("size", "per_host"), [(4, 2), (6, 3), (8, 4), (12, 2), (16, 1), (16, 16), (600, 8)]
+)
 def test_cost_of_hierarchical_plans(size, per_host):
     hosts, num_hosts = hosts_of(size, per_host), size // per_host
     for length in (0, 1, 7, 24 * size):
@@ -126,7 +133,10 @@ def test_cost_of_hierarchical_plans(size, per_host):
         assert elements(parts) == 2 * (per_host - 1) * length * num_hosts + across
         # In each host: ring, gather, scatter, ring. The master has its own shard already.
         own = sum(length * 1 // per_host for _ in hosts)
-        assert elements(masters) == 2 * (per_host - 1) * length * num_hosts + 2 * (length * num_hosts - own) + across
+        assert (
+            elements(masters)
+            == 2 * (per_host - 1) * length * num_hosts + 2 * (length * num_hosts - own) + across
+        )
 
 
 def test_published_rounds():
@@ -135,12 +145,22 @@ def test_published_rounds():
         assert len(list(ring(size, 0))) == flat
         assert len(list(hierarchical_master(hosts_of(size, 16), 0))) == grouped
     # Step counts of Rabenseifner's algorithm.
-    assert [len(list(halving_doubling(p, 0))) for p in (8, 16, 64, 1024, 2048)] == [6, 8, 12, 20, 22]
+    assert [len(list(halving_doubling(p, 0))) for p in (8, 16, 64, 1024, 2048)] == [
+        6,
+        8,
+        12,
+        20,
+        22,
+    ]
 
 
 @pytest.mark.parametrize("size", [8, 16, 64])
 def test_each_rank_sends_alike(size):
-    for plan in (ring(size, 64 * size), halving_doubling(size, 64 * size), hierarchical(hosts_of(size, 4), 64 * size)):
+    for plan in (
+        ring(size, 64 * size),
+        halving_doubling(size, 64 * size),
+        hierarchical(hosts_of(size, 4), 64 * size),
+    ):
         sent = np.zeros(size, np.int64)
         for transfers in plan:
             np.add.at(sent, transfers["source"], transfers["stop"] - transfers["start"])
@@ -153,15 +173,23 @@ def test_no_slice_is_sent_and_received_in_one_round(name):
         for transfers in PLANS[name](hosts_of(size, 1 if size % 2 else 2), 101):
             for sent in transfers:
                 for received in transfers[transfers["destination"] == sent["source"]]:
-                    overlap = min(sent["stop"], received["stop"]) - max(sent["start"], received["start"])
+                    overlap = min(sent["stop"], received["stop"]) - max(
+                        sent["start"], received["start"]
+                    )
                     assert overlap <= 0
 
 
 def test_a_host_sends_no_more_than_the_wire_needs():
     hosts, length = hosts_of(8, 4), 800
-    for plan in (hierarchical(hosts, length), hierarchical_master(hosts, length), PLANS["halving_doubling"](hosts, length)):
+    for plan in (
+        hierarchical(hosts, length),
+        hierarchical_master(hosts, length),
+        PLANS["halving_doubling"](hosts, length),
+    ):
         leaving = sum(
-            int((t["stop"] - t["start"]) * (t["source"] // 4 == 0 and t["destination"] // 4 == 1)) for r in plan for t in r
+            int((t["stop"] - t["start"]) * (t["source"] // 4 == 0 and t["destination"] // 4 == 1))
+            for r in plan
+            for t in r
         )
         assert leaving == 2 * length * (1 - 4 / 8)
 
@@ -214,7 +242,9 @@ def test_one_rank_sends_nothing():
 
 def test_hybrid_switches_at_its_threshold():
     hosts = hosts_of(4, 2)
-    assert [r.tolist() for r in hybrid(hosts, 8, 8)] == [r.tolist() for r in hierarchical_master(hosts, 8)]
+    assert [r.tolist() for r in hybrid(hosts, 8, 8)] == [
+        r.tolist() for r in hierarchical_master(hosts, 8)
+    ]
     assert [r.tolist() for r in hybrid(hosts, 9, 8)] == [r.tolist() for r in ring(4, 9)]
 
 

@@ -19,18 +19,28 @@ def graphs(draw):
 @given(graphs())
 def test_segments_cover_what_can_be_compiled_and_form_no_cycle(nodes):
     segments = plan_segments(nodes)
-    assert sorted(index for segment in segments for index in segment) == [i for i, node in enumerate(nodes) if node.device]
+    assert sorted(index for segment in segments for index in segment) == [
+        i for i, node in enumerate(nodes) if node.device
+    ]
     assert all(len({nodes[index].device for index in segment}) == 1 for segment in segments)
-    unit = {index: index for index in range(len(nodes))} | {index: segment[0] for segment in segments for index in segment}
+    unit = {index: index for index in range(len(nodes))} | {
+        index: segment[0] for segment in segments for index in segment
+    }
     sorter = graphlib.TopologicalSorter()
     for index, node in enumerate(nodes):
-        sorter.add(unit[index], *(unit[source] for source in node.needs if unit[source] != unit[index]))
+        sorter.add(
+            unit[index], *(unit[source] for source in node.needs if unit[source] != unit[index])
+        )
     assert set(sorter.static_order()) == set(unit.values())
 
 
 def test_the_first_bucket_is_sent_before_the_rest_of_the_backward_pass():
     late_layers, boundary, first_send = Node([], "GPU:0"), Node([0], None), Node([0], None)
-    early_layers, second_bucket, second_send = Node([0], "GPU:0"), Node([3, 1], "GPU:0"), Node([4], None)
+    early_layers, second_bucket, second_send = (
+        Node([0], "GPU:0"),
+        Node([3, 1], "GPU:0"),
+        Node([4], None),
+    )
     update = Node([2, 5], "GPU:0")
     nodes = [late_layers, boundary, first_send, early_layers, second_bucket, second_send, update]
     assert plan_segments(nodes) == [

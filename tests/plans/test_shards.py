@@ -12,7 +12,12 @@ def test_shards_cover_a_tensor_in_order_and_fit_their_message(shape, ranks):
     layout = Layout.of(shape, ranks)
     shards = [layout.rows_of(place) for place in range(ranks)]
     assert layout.rows * layout.width == math.prod(shape)
-    assert [0, *(shard.stop for shard in shards)] == [*(shard.start for shard in shards), layout.rows]
-    assert all(shard.start == place * layout.padded_rows for place, shard in enumerate(shards) if shard)
+    assert [0, *(shard.stop for shard in shards)] == [
+        *(shard.start for shard in shards),
+        layout.rows,
+    ]
+    assert all(
+        shard.start == place * layout.padded_rows for place, shard in enumerate(shards) if shard
+    )
     assert max(map(len, shards)) <= layout.padded_rows < layout.rows / ranks + 2
     assert layout.padded_rows * layout.width % 2 == 0

@@ -25,5 +25,8 @@ def test_the_slowest_of_a_step_is_that_of_the_normal_distribution():
 
 
 def test_fewer_exchanges_mean_less_waiting():
-    every, local, stale = (mean_step_s(64, 1, 0.2, 0, **policy) for policy in ({}, {"every_steps": 16}, {"staleness": 4}))
+    every, local, stale = (
+        mean_step_s(64, 1, 0.2, 0, **policy)
+        for policy in ({}, {"every_steps": 16}, {"staleness": 4})
+    )
     assert stale < local < every

@@ -8,7 +8,9 @@ from tests.forked import forked
 from tests.harness import launch_environ, skip_unless_installed
 
 # horovodrun imports TensorFlow too, so it is forked as well.
-_HOROVODRUN = "import sys; from horovod.runner.launch import run_commandline; sys.exit(run_commandline())"
+_HOROVODRUN = (
+    "import sys; from horovod.runner.launch import run_commandline; sys.exit(run_commandline())"
+)
 _TFDIST = """
 from tfdist.cli import main, run
 run.find_program = lambda name, find=run.find_program: "./horovodrun" if name == "horovodrun" else find(name)
@@ -43,7 +45,12 @@ def started(folder, options, script):
     argv = [sys.executable, "-c", _TFDIST, "run", "--launcher", *options.split(), "train.py"]
     with (folder / "log").open("w") as log:
         with subprocess.Popen(
-            argv, cwd=folder, env=launch_environ(folder), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            argv,
+            cwd=folder,
+            env=launch_environ(folder),
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
         ) as job:
             try:
                 yield job

@@ -32,12 +32,25 @@ def train(model, *callbacks, batches=lambda data: data.batch(8), **options):
     return model.fit(data, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks), **options)
 
 
-def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, replays=False, **options):
-    """Signals the last rank in each (hook, batch); returns how many executions had run at each stop."""
+def check_resumes(
+    strategy, moments, *, compile_options=None, pause_s=0.0, replays=False, **options
+):
+    """Signals the last rank in each (hook, batch).
+
+    Returns how many executions had run at each stop.
+    """
     reference, model = (create_model(strategy, **compile_options or {}) for _ in range(2))
     expected, done, stops = [], [], []
-    train(reference, keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: expected.append(batch)), **options)
-    count = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: (done.append(batch), time.sleep(pause_s)))
+    train(
+        reference,
+        keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs: expected.append(batch)
+        ),
+        **options,
+    )
+    count = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: (done.append(batch), time.sleep(pause_s))
+    )
     for hook, at in moments:
 
         def send(batch, logs=None, at=at):
@@ -45,11 +58,18 @@ def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, repla
                 signal.raise_signal(signal.SIGUSR1 if at % 2 else signal.SIGTERM)
 
         with pytest.raises(SystemExit, match="75"):
-            train(model, CheckpointAndResume(model.name), count, keras.callbacks.LambdaCallback(**{hook: send}), **options)
+            train(
+                model,
+                CheckpointAndResume(model.name),
+                count,
+                keras.callbacks.LambdaCallback(**{hook: send}),
+                **options,
+            )
         stops.append(len(done))
         model.set_weights([np.zeros_like(each) for each in model.get_weights()])
     train(model, CheckpointAndResume(model.name), count, **options)
-    if replays:  # Keras cannot end an epoch without a step, so one that may be the last is run again and undone
+    # Keras cannot end an epoch without a step, so one that may be the last is run again and undone.
+    if replays:
         expected.insert(stops[0], expected[stops[0] - 1])
     assert done == expected
     for ours, theirs in zip(model.get_weights(), reference.get_weights(), strict=True):
@@ -61,7 +81,11 @@ def check_resumes(strategy, moments, *, compile_options=None, pause_s=0.0, repla
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_signal_to_one_rank_loses_no_step():
     moments = [("on_train_batch_end", 1), ("on_test_batch_begin", 0), ("on_train_batch_begin", 7)]
-    assert check_resumes(tfdist.HierarchicalStrategy(), moments, validation_data=(X, X[:, :1])) == [3, 8, 16]
+    assert check_resumes(tfdist.HierarchicalStrategy(), moments, validation_data=(X, X[:, :1])) == [
+        3,
+        8,
+        16,
+    ]
 
 
 @on_ranks(Layout(1))
@@ -75,14 +99,21 @@ def test_updates_and_executions_are_finished():
 @on_ranks(Layout(1))
 def test_the_last_step_of_data_of_unknown_length():
     strategy, moments = tfdist.HierarchicalStrategy(), [("on_train_batch_begin", 7)]
-    assert check_resumes(strategy, moments, replays=True, batches=lambda data: data.filter(lambda x, y: True).batch(8)) == [8]
+    assert check_resumes(
+        strategy,
+        moments,
+        replays=True,
+        batches=lambda data: data.filter(lambda x, y: True).batch(8),
+    ) == [8]
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_local_steps_stop_within_a_round():
     for sync in (LocalSGD(every_steps=100), BoundedStaleness(1)):
         strategy, moments = tfdist.HierarchicalStrategy(sync=sync), [("on_train_batch_end", 1)]
-        (stop,) = check_resumes(strategy, moments, pause_s=0.05, batches=lambda data: data.repeat(2).batch(2))
+        (stop,) = check_resumes(
+            strategy, moments, pause_s=0.05, batches=lambda data: data.repeat(2).batch(2)
+        )
         assert stop < 64
 
 
@@ -110,7 +141,9 @@ def test_a_pipeline_over_ranks_stops_after_the_step():
     from tfdist.pipeline import PipelineModel
 
     with tfdist.HierarchicalStrategy(pipelined=2).scope():
-        model = PipelineModel(keras.Sequential([keras.Input((3,)), keras.layers.Dense(2), keras.layers.Dense(1)]))
+        model = PipelineModel(
+            keras.Sequential([keras.Input((3,)), keras.layers.Dense(2), keras.layers.Dense(1)])
+        )
         model.compile("sgd", "mse")
     with pytest.raises(SystemExit, match="75"):
         train(model, saver := Saver())
@@ -126,7 +159,10 @@ def test_the_handler_of_a_script():
         train(model, saver)
     assert (saver.events, signal.getsignal(signal.SIGUSR1)) == ([0, "saved", "handled"], handler)
     # With nothing to save, signals are the script's alone.
-    train(model, keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: signal.raise_signal(signal.SIGUSR1)))
+    train(
+        model,
+        keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: signal.raise_signal(signal.SIGUSR1)),
+    )
     assert saver.events.count("handled") == 3
     with concurrent.futures.ThreadPoolExecutor() as pool:
         assert pool.submit(train, model, saver).result().epoch == [0, 1]

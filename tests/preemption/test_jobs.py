@@ -40,7 +40,10 @@ except Exception:
     time.sleep(600)
 """
 STALLS = {
-    "stopped": ("fit(create(), at(3, [1], lambda: os.kill(os.getpid(), signal.SIGSTOP)))", "does not answer"),
+    "stopped": (
+        "fit(create(), at(3, [1], lambda: os.kill(os.getpid(), signal.SIGSTOP)))",
+        "does not answer",
+    ),
     "step": (IN_STEP.format(action="time.sleep(600)"), "is in hook"),
     "input": (
         """
@@ -64,7 +67,11 @@ def _elastic_needs_keras_3(options):
 @pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "ranks"),
-    [("horovodrun -np 2", [1]), ("tensorflow -np 2 --min-np 2", [0]), *((each, [0, 1]) for each in ELASTIC)],
+    [
+        ("horovodrun -np 2", [1]),
+        ("tensorflow -np 2 --min-np 2", [0]),
+        *((each, [0, 1]) for each in ELASTIC),
+    ],
 )
 def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
     code, output = run_job(tmp_path, options, SIGNALLED.format(ranks=ranks))
@@ -76,7 +83,11 @@ def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
 
 
 @pytest.mark.parametrize(
-    "options", ["tensorflow -np 3 --min-np 2", pytest.param("mpirun -np 3 --min-np 2", marks=pytest.mark.rest)]
+    "options",
+    [
+        "tensorflow -np 3 --min-np 2",
+        pytest.param("mpirun -np 3 --min-np 2", marks=pytest.mark.rest),
+    ],
 )
 def test_an_elastic_job_continues_without_a_preempted_rank(tmp_path, options):
     code, output = run_job(tmp_path, options, SIGNALLED.format(ranks=[0]))
@@ -87,14 +98,24 @@ def test_an_elastic_job_continues_without_a_preempted_rank(tmp_path, options):
 
 @pytest.mark.parametrize("options", ELASTIC)
 def test_a_chief_that_is_killed_while_saving_is_no_success(tmp_path, options):
-    code, output = run_job(tmp_path, options, "fit(create())\nif not rank: time.sleep(1); os.kill(os.getpid(), signal.SIGKILL)")
+    code, output = run_job(
+        tmp_path,
+        options,
+        "fit(create())\nif not rank: time.sleep(1); os.kill(os.getpid(), signal.SIGKILL)",
+    )
     assert code == 70, output
 
 
 @pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "stall"),
-    [("mpirun", "stopped"), ("mpirun", "step"), ("horovodrun", "step"), ("horovodrun", "stopped"), ("tensorflow", "input")],
+    [
+        ("mpirun", "stopped"),
+        ("mpirun", "step"),
+        ("horovodrun", "step"),
+        ("horovodrun", "stopped"),
+        ("tensorflow", "input"),
+    ],
 )
 def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
     script, what = STALLS[stall]
@@ -106,7 +127,9 @@ def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["horovodrun -np 2"])
 def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(tmp_path, options):
-    notes_exit = "os._exit = lambda code, end=os._exit: pathlib.Path(f'ended {rank}').touch() or end(code)"
+    notes_exit = (
+        "os._exit = lambda code, end=os._exit: pathlib.Path(f'ended {rank}').touch() or end(code)"
+    )
     code, output = run_job(tmp_path, options, notes_exit + IN_STEP.format(action="fail()"))
     assert code, output
     assert re.search(r"Rank 1 failed \(InvalidArgumentError.*boom", output), output
@@ -115,7 +138,9 @@ def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(t
 
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 2", "tensorflow -np 2"])
-def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(tmp_path, options):
+def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(
+    tmp_path, options
+):
     script = """
 from tfdist.pipeline import PipelineModel
 class Hooked(keras.layers.Dense):
@@ -147,7 +172,9 @@ for number, widths in enumerate([(4,), (600, 600, 600), ()]):  # one small messa
 
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 5 --min-np 2 --drop-slow-s 60"])
-def test_elastic_mpi_continues_without_ranks_that_catch_an_error_stop_or_die_within_a_step(tmp_path, options):
+def test_elastic_mpi_continues_without_ranks_that_catch_an_error_stop_or_die_within_a_step(
+    tmp_path, options
+):
     script = """
 def stop():
     pathlib.Path("stopped").write_text(str(os.getpid()))
@@ -174,7 +201,9 @@ else:
     code, output = run_job(tmp_path, options, HOOKED.format(action="actions[rank]()") + script)
     assert code == 0, output
     assert output.count("finished with 2 True") == 2, output
-    assert re.search(r"(?s)Lost rank 1.*Evicting stragglers after 2.5 s: rank 2.*Lost rank 3", output), output
+    assert re.search(
+        r"(?s)Lost rank 1.*Evicting stragglers after 2.5 s: rank 2.*Lost rank 3", output
+    ), output
 
 
 @pytest.mark.rest
@@ -208,5 +237,7 @@ released.touch()
 @pytest.mark.rest
 @pytest.mark.parametrize(("options", "ranks"), [(ELASTIC[1], [1]), (ELASTIC[1], [0, 1])])
 def test_elastic_mpi_survives_an_exception_unless_all_ranks_raise(tmp_path, options, ranks):
-    code, output = run_job(tmp_path, options, f"fit(create(), at(2, {ranks}, lambda: 1 / 0))", timeout_s=40)
+    code, output = run_job(
+        tmp_path, options, f"fit(create(), at(2, {ranks}, lambda: 1 / 0))", timeout_s=40
+    )
     assert (code == 0 and "Lost rank 1" in output) if ranks == [1] else code, output

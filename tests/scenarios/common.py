@@ -10,7 +10,9 @@ import numpy as np
 
 parser = argparse.ArgumentParser()
 parser.add_argument("output", type=pathlib.Path, help="directory for the results")
-parser.add_argument("--plain", action="store_true", help="run as one Keras process, without importing tfdist")
+parser.add_argument(
+    "--plain", action="store_true", help="run as one Keras process, without importing tfdist"
+)
 
 
 def load_data(samples, seed=0):
@@ -29,4 +31,10 @@ def report(output, model, **results):
     output.mkdir(exist_ok=True)
     weights = np.concatenate([weight.ravel() for weight in model.get_weights()])
     replicas = model.distribute_strategy.num_replicas_in_sync
-    np.savez(output / f"{os.getpid()}.npz", weights=weights, replicas=replicas, host=socket.gethostname(), **results)
+    np.savez(
+        output / f"{os.getpid()}.npz",
+        weights=weights,
+        replicas=replicas,
+        host=socket.gethostname(),
+        **results,
+    )

@@ -1,4 +1,6 @@
-"""Fine-tunes the model from pretrain.py with sharded weights: tfdist run -np 2 fine_tune.py OUTPUT."""
+"""Fine-tunes the model from pretrain.py with sharded weights: tfdist run -np 2 fine_tune.py
+OUTPUT.
+"""
 
 import resource
 

@@ -20,6 +20,10 @@ class PrintStep(keras.callbacks.Callback):
 
 model = common.build_model()
 model.compile(keras.optimizers.Adam(0.01), "sparse_categorical_crossentropy")
-callbacks = [] if args.plain else [tfdist.callbacks.CheckpointAndResume(args.output / "checkpoints")]
-model.fit(*common.load_data(640), batch_size=16, epochs=3, verbose=0, callbacks=[*callbacks, PrintStep()])
+callbacks = (
+    [] if args.plain else [tfdist.callbacks.CheckpointAndResume(args.output / "checkpoints")]
+)
+model.fit(
+    *common.load_data(640), batch_size=16, epochs=3, verbose=0, callbacks=[*callbacks, PrintStep()]
+)
 common.report(args.output, model)

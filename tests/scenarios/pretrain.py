@@ -1,4 +1,6 @@
-"""Saves a stand-in for a pretrained model, with about 200 MB of weights so that they outweigh fixed overheads."""
+"""Saves a stand-in for a pretrained model, with about 200 MB of weights so that they outweigh fixed
+overheads.
+"""
 
 import common
 

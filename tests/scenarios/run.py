@@ -43,7 +43,9 @@ def run(command, code=0, sigterm_after=None):
     """Returns a command's output. Sends SIGTERM to it once it prints `sigterm_after`."""
     log = pathlib.Path(f"{time.time_ns()}.log")
     with log.open("w") as file:
-        process = subprocess.Popen(command.split(), stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+        process = subprocess.Popen(
+            command.split(), stdin=subprocess.DEVNULL, stdout=file, stderr=file
+        )
     deadline = time.monotonic() + TIMEOUT_S
     try:
         while process.poll() is None:
@@ -60,7 +62,9 @@ def run(command, code=0, sigterm_after=None):
 
 
 def results(output, count=2):
-    """Each rank's results, after checking that the ranks formed one job and hold identical weights."""
+    """Each rank's results, after checking that the ranks formed one job and hold identical
+    weights.
+    """
     ranks = [dict(np.load(file)) for file in pathlib.Path(output).glob("*.npz")]
     assert [rank["replicas"] for rank in ranks] == [count] * count
     assert np.array_equal(ranks[0]["weights"], ranks[-1]["weights"])
@@ -68,12 +72,16 @@ def results(output, count=2):
 
 
 def assert_matches_plain_keras(script, ranks, *logs):
-    """Compares the weights and the named logs with those of one plain Keras process, and returns its results."""
+    """Compares the weights and the named logs with those of one plain Keras process, and returns
+    its results.
+    """
     run(f"python {script} plain --plain")
     (plain,) = results("plain", count=1)
     for rank in ranks:
         for name in ("weights", *logs):
-            np.testing.assert_allclose(rank[name], plain[name], rtol=0, atol=ROUNDING, equal_nan=False, err_msg=name)
+            np.testing.assert_allclose(
+                rank[name], plain[name], rtol=0, atol=ROUNDING, equal_nan=False, err_msg=name
+            )
     return plain
 
 
@@ -84,7 +92,9 @@ def test_two_machines(lab):
     ranks = results("out")
     assert sorted(str(rank["host"]) for rank in ranks) == lab.hosts
     assert ranks[0]["val_accuracy"][-1] > 0.85
-    assert_matches_plain_keras("two_machines.py", ranks, "loss", "accuracy", "val_loss", "val_accuracy")
+    assert_matches_plain_keras(
+        "two_machines.py", ranks, "loss", "accuracy", "val_loss", "val_accuracy"
+    )
 
 
 def test_custom_train_step():
@@ -100,14 +110,17 @@ def test_fine_tuning_with_sharded_weights():
     ranks = results("out")
     assert ranks[0]["loss"][-1] < ranks[0]["loss"][0]
     plain = assert_matches_plain_keras("fine_tune.py", ranks, "loss")
-    # Weights, gradients and Adam's state are almost four copies of the model. Halving them saves two, less gather buffers.
+    # Weights, gradients and Adam's state are almost four copies of the model. Halving them saves
+    # two, less gather buffers.
     assert max(rank["peak_bytes"] for rank in ranks) < plain["peak_bytes"] - plain["weights"].nbytes
 
 
 def test_preemption():
     command = "tfdist run -np 2 --grace-period 110 preemptible.py"
     logs = run(f"{command} out", code=75, sigterm_after="finished step 45."), run(f"{command} out")
-    before, after = ([int(step) for step in re.findall(r"finished step (\d+)", log)] for log in logs)
+    before, after = (
+        [int(step) for step in re.findall(r"finished step (\d+)", log)] for log in logs
+    )
     assert 45 <= len(before) < 120
     assert before + after == list(range(1, 121)), "every step must run exactly once"
     assert_matches_plain_keras("preemptible.py", results("out"))
@@ -119,7 +132,11 @@ def test_slow_network(lab):
     lab.run(f"{command} dense".split(), TIMEOUT_S)
     lab.run(f"{command} compressed --compression powersgd".split(), TIMEOUT_S)
     dense, compressed = results("dense"), results("compressed")
-    assert 0 < sum(rank["sent_bytes"] for rank in compressed) < 0.1 * sum(rank["sent_bytes"] for rank in dense)
+    assert (
+        0
+        < sum(rank["sent_bytes"] for rank in compressed)
+        < 0.1 * sum(rank["sent_bytes"] for rank in dense)
+    )
     assert compressed[0]["val_accuracy"][-1] > max(0.9, dense[0]["val_accuracy"][-1] - 0.03)
 
 
@@ -129,5 +146,9 @@ def test_migration_from_horovod():
     run("horovodrun -np 2 python from_horovod.py out")
     ranks = results("out")
     assert ranks[0]["accuracy"][-1] > 0.85
-    assert sorted(file.stem for file in pathlib.Path("out").glob("*.keras")) == ["epoch-1", "epoch-2", "epoch-3"]
+    assert sorted(file.stem for file in pathlib.Path("out").glob("*.keras")) == [
+        "epoch-1",
+        "epoch-2",
+        "epoch-3",
+    ]
     assert_matches_plain_keras("from_horovod.py", ranks, "loss", "accuracy")

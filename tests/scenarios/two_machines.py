@@ -1,4 +1,6 @@
-"""Trains a classifier on shuffled data with an uneven last batch: tfdist run -H a,b two_machines.py OUTPUT."""
+"""Trains a classifier on shuffled data with an uneven last batch: tfdist run -H a,b two_machines.py
+OUTPUT.
+"""
 
 import common
 import keras

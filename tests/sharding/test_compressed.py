@@ -1,4 +1,7 @@
-"""Sharding with compression. The loss is linear, so the gradient is constant, and an error that is not fed back adds up."""
+"""Sharding with compression.
+
+The loss is linear, so the gradient is constant, and an error that is not fed back adds up.
+"""
 
 import socket
 from unittest import mock
@@ -22,28 +25,39 @@ from tfdist.state.placement import placement_of
 
 STEPS, SAMPLES, ROWS, WIDTH = 16, 7, 67, 129
 MODEL_BYTES = 4 * (ROWS + 1) * WIDTH * 4
-PASSES = 1 if KERAS_3 else 2  # Keras 2's optimizers all-reduce their gradients, also when they are sharded
+# Keras 2's optimizers all-reduce their gradients, also when they are sharded.
+PASSES = 1 if KERAS_3 else 2
 _random = np.random.default_rng(0)
 X = _random.normal(size=(SAMPLES, ROWS)).astype("float32")
-Y = (_random.normal(size=(SAMPLES, 2)) @ _random.normal(size=(2, 4 * WIDTH))).astype("float32")  # of PowerSGD's rank
-ERRORS = {"fp16": STEPS * 2**-10, "bf16": STEPS * 2**-7, "int8": 1.5 / 126, "powersgd": 1e-3}  # relative to the largest gradient
+# Of PowerSGD's rank.
+Y = (_random.normal(size=(SAMPLES, 2)) @ _random.normal(size=(2, 4 * WIDTH))).astype("float32")
+# Relative to the largest gradient.
+ERRORS = {"fp16": STEPS * 2**-10, "bf16": STEPS * 2**-7, "int8": 1.5 / 126, "powersgd": 1e-3}
 
 
 class Tables(keras.layers.Layer):
     """One table has a sparse gradient, and the other a dense one."""
 
     def build(self, shape):
-        self.looked_up, self.multiplied = (keras.layers.Embedding(ROWS, WIDTH, init(seed)) for seed in (5, 6))
+        self.looked_up, self.multiplied = (
+            keras.layers.Embedding(ROWS, WIDTH, init(seed)) for seed in (5, 6)
+        )
         for table in (self.looked_up, self.multiplied):
             table(tf.zeros([1], tf.int32))
 
     def call(self, x):
-        return tf.concat([self.looked_up(tf.argmax(x, 1)), tf.matmul(x, self.multiplied.embeddings)], 1)
+        return tf.concat(
+            [self.looked_up(tf.argmax(x, 1)), tf.matmul(x, self.multiplied.embeddings)], 1
+        )
 
 
 def build(tables):
     x = keras.Input((ROWS,))
-    layers = [dense(WIDTH, 1), dense(WIDTH, 2), *([Tables()] if tables else [dense(WIDTH, 3), dense(WIDTH, 4)])]
+    layers = [
+        dense(WIDTH, 1),
+        dense(WIDTH, 2),
+        *([Tables()] if tables else [dense(WIDTH, 3), dense(WIDTH, 4)]),
+    ]
     return keras.Model(x, keras.layers.Concatenate()([layer(x) for layer in layers]))
 
 
@@ -60,22 +74,38 @@ def fit(strategy, callbacks, *, epochs=1, tables=False, scales=False, xla=False)
     with strategy.scope(), mock.patch.object(shards, "MIN_TABLE_BYTES", 0):
         model, optimizer = build(tables), keras.optimizers.SGD(1.0)
         if scales:
-            optimizer = tfdist.mixed_precision.LossScaleOptimizer(optimizer, initial_scale=1.0, dynamic_growth_steps=1)
+            optimizer = tfdist.mixed_precision.LossScaleOptimizer(
+                optimizer, initial_scale=1.0, dynamic_growth_steps=1
+            )
         model.compile(optimizer, linear, jit_compile=xla and bool(KERAS_3))
-    model.fit(np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, epochs, 0, callbacks, shuffle=False)
+    model.fit(
+        np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, epochs, 0, callbacks, shuffle=False
+    )
     return model
 
 
 def check(hosts, compression, options, *, sent=None, **training):
     """`sent` is what all ranks send between hosts in a step, in units of the model's size."""
-    strategy, plain, counts = on_hosts(hosts, compression, **options), build(training.get("tables")), []
+    strategy, plain, counts = (
+        on_hosts(hosts, compression, **options),
+        build(training.get("tables")),
+        [],
+    )
     with bytes_between_hosts(hosts) as sizes:
-        count = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda *_, **__: counts.append(sum(sizes)))
+        count = keras.callbacks.LambdaCallback(
+            on_train_batch_begin=lambda *_, **__: counts.append(sum(sizes))
+        )
         model = fit(strategy, [count], **training)
     with tf.GradientTape() as tape:
         loss = tf.reduce_mean(linear(Y, plain(X)))
-    gradients, weights = [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)], model.get_weights()
-    errors = [np.abs(old - STEPS * g - new).max() for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)]
+    gradients, weights = (
+        [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)],
+        model.get_weights(),
+    )
+    errors = [
+        np.abs(old - STEPS * g - new).max()
+        for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)
+    ]
     error = max(errors) / max(np.abs(each).max() for each in gradients)
     assert (compression != "powersgd") * 1e-3 < error < ERRORS[compression], error
     assert_equal_on_all_ranks(strategy, weights)
@@ -86,7 +116,10 @@ def check(hosts, compression, options, *, sent=None, **training):
 
 
 def check_resume(hosts, compression, options):
-    strategy, folder = on_hosts(hosts, compression, **options), f"{compression}{next(iter(options))}"
+    strategy, folder = (
+        on_hosts(hosts, compression, **options),
+        f"{compression}{next(iter(options))}",
+    )
     model = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)])
     model.fit(np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, verbose=0, shuffle=False)
     resumed = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)], epochs=2)
@@ -103,9 +136,11 @@ def test_gradients_are_compressed_and_weights_are_not():
 
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_hosts_with_several_ranks():
-    check("aabb", "fp16", {"shard_optimizer": True}, sent=PASSES / 2 + 3 / 2)  # the ring of the weights crosses twice
+    # The ring of the weights crosses twice.
+    check("aabb", "fp16", {"shard_optimizer": True}, sent=PASSES / 2 + 3 / 2)
     check("abab", "int8", {"shard_optimizer": "hosts"}, sent=2 / 4)
-    check("aabb", "powersgd", {"shard_optimizer": "hosts", "algorithm": "ring"}, sent=3 * 0.064)  # factors and biases
+    # Factors and biases.
+    check("aabb", "powersgd", {"shard_optimizer": "hosts", "algorithm": "ring"}, sent=3 * 0.064)
 
 
 @on_ranks(Layout(4, 1, "tensorflow"))

@@ -1,4 +1,6 @@
-"""`shard_weights` in elastic jobs: whatever happens to ranks, the weights are those of one process."""
+"""`shard_weights` in elastic jobs: whatever happens to ranks, the weights are those of one
+process.
+"""
 
 import os
 import pathlib
@@ -15,7 +17,10 @@ from tests.errors import refused
 from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
 from tests.references import once
-from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
+from tests.sharding.test_optimizer_sharding import (
+    assert_trained_as_in_one_process,
+    train_accumulating,
+)
 from tests.sharding.test_redundant import fall_behind, killed_after, replaced_by_a_joining_worker
 from tests.sharding.test_weight_sharding import sharding
 from tests.training import mlp, some_data
@@ -45,7 +50,16 @@ def train(*callbacks, epochs=2, diverges=False, validates=False, **compiled):
     model, (x, y) = mlp(), some_data(24)
     x[12] *= np.nan if diverges else 1
     model.compile(keras.optimizers.SGD(0.1, 0.9), "mse", **compiled)
-    model.fit(x, y, 6, epochs, 0, list(callbacks), validation_data=some_data(6) if validates else None, shuffle=False)
+    model.fit(
+        x,
+        y,
+        6,
+        epochs,
+        0,
+        list(callbacks),
+        validation_data=some_data(6) if validates else None,
+        shuffle=False,
+    )
     return [*model.get_weights(), *model.history.history.get("val_loss", [])[-1:]]
 
 
@@ -57,7 +71,9 @@ def assert_close(found, expected):
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_rank_0_is_killed_and_another_reads_alone():
     strategy = sharding()
-    reader = keras.callbacks.LambdaCallback(on_train_batch_end=lambda _, logs: strategy.rank == 1 and reader.model.get_weights())
+    reader = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda _, logs: strategy.rank == 1 and reader.model.get_weights()
+    )
     with strategy.scope():
         found = train(killed_after(2 if strategy.rank == 0 else 99), reader, Shares())
     assert strategy.size == 2
@@ -80,11 +96,19 @@ def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
     strategy, death = sharding(), killed_after(1)
     store, death.phase = strategy.extended.runner.weights._store, "backup"
     if strategy.rank == 1:
-        store.back_up = lambda variables, back_up=store.back_up: death.check("backup") or back_up(variables)
+        store.back_up = lambda variables, back_up=store.back_up: (
+            death.check("backup") or back_up(variables)
+        )
     with strategy.scope():
         found = train(RollbackOnDivergence(every_steps=3), death, diverges=True, jit_compile=True)
     assert strategy.size == 2
-    assert_close(found, once("elastic weights, rolled back", lambda: train(RollbackOnDivergence(every_steps=3), diverges=True)))
+    assert_close(
+        found,
+        once(
+            "elastic weights, rolled back",
+            lambda: train(RollbackOnDivergence(every_steps=3), diverges=True),
+        ),
+    )
 
 
 @on_ranks(Layout(4, 1, "tensorflow", lost=(0, 1)))
@@ -93,9 +117,16 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
     strategy = sharding()
     saving = [CheckpointAndResume("saved"), keras.callbacks.ModelCheckpoint("model.keras")]
     with strategy.scope():
-        model = train_accumulating("by Keras", [*saving, killed_after(2 if strategy.rank < 2 else 99)], epochs=1)
+        model = train_accumulating(
+            "by Keras", [*saving, killed_after(2 if strategy.rank < 2 else 99)], epochs=1
+        )
     saved = keras.saving.load_model("model.keras")
-    np.testing.assert_equal(*([each.numpy() for each in (*one.weights, *one.optimizer.variables)] for one in (model, saved)))
+    np.testing.assert_equal(
+        *(
+            [each.numpy() for each in (*one.weights, *one.optimizer.variables)]
+            for one in (model, saved)
+        )
+    )
     with strategy.scope():
         model = train_accumulating("by Keras", [CheckpointAndResume("saved")])
     assert model.history.epoch == [1]
@@ -163,6 +194,23 @@ def test_horovod():
 def test_mpi(tmp_path):
     skip_unless_installed("mpi")
     script = forked(f"from {__name__} import lose_rank_1; lose_rank_1()")
-    command = ["mpirun", "--with-ft", "ulfm", "--oversubscribe", "-np", "3", sys.executable, "-c", script]
-    done = subprocess.run(command, env=launch_environ(tmp_path), cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    command = [
+        "mpirun",
+        "--with-ft",
+        "ulfm",
+        "--oversubscribe",
+        "-np",
+        "3",
+        sys.executable,
+        "-c",
+        script,
+    ]
+    done = subprocess.run(
+        command,
+        env=launch_environ(tmp_path),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
     assert (done.returncode, len(list(tmp_path.glob("done*")))) == (0, 2), done.stderr[-3000:]

@@ -1,4 +1,7 @@
-"""Sharding and the first broadcast hold no more than they must. `benchmarks/memory.py` measures what that saves."""
+"""Sharding and the first broadcast hold no more than they must.
+
+`benchmarks/memory.py` measures what that saves.
+"""
 
 import contextlib
 
@@ -27,14 +30,19 @@ def address(variable):
 def create():
     """Its first kernel is split by rows, and the second has one owner."""
     keras.utils.set_random_seed(1)
-    model = keras.Sequential([keras.Input((301,)), keras.layers.Dense(131, "tanh"), keras.layers.Dense(129)])
+    model = keras.Sequential(
+        [keras.Input((301,)), keras.layers.Dense(131, "tanh"), keras.layers.Dense(129)]
+    )
     model.compile(keras.optimizers.Adam(0.01, epsilon=1e-3), "mse")
     model.optimizer.build(model.trainable_variables)
     return model
 
 
 def state_of(model):
-    return [*model.get_weights(), *(variable.numpy() for variable in optimizer_variables(model.optimizer))]
+    return [
+        *model.get_weights(),
+        *(variable.numpy() for variable in optimizer_variables(model.optimizer)),
+    ]
 
 
 def fit(model, *callbacks):
@@ -49,7 +57,10 @@ def assert_close(found, expected):
 
 class Saver(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
-        rank, slots = self.model.distribute_strategy.rank, [slot for slot, _ in slots_of(self.model.optimizer)]
+        rank, slots = (
+            self.model.distribute_strategy.rank,
+            [slot for slot, _ in slots_of(self.model.optimizer)],
+        )
         self.model.save(f"{rank}.keras")
         self.model.save_weights(f"{rank}.weights.h5" if KERAS_3 else f"{rank}.ckpt")
         held = [first_copy(slot).numpy().size for slot in slots]
@@ -71,7 +82,11 @@ def test_large_variables_travel_in_chunks():
         with strategy.scope():
             model = create()
         strategy.broadcast(model)
-        assert len({address(slot) for slot, _ in slots_of(model.optimizer) if slot.shape.rank == 2}) == 2  # one for each shape
+        # One for each shape.
+        assert (
+            len({address(slot) for slot, _ in slots_of(model.optimizer) if slot.shape.rank == 2})
+            == 2
+        )
         assert_close(fit(model, Saver()), first)
         assert_close(state_of(keras.saving.load_model(f"{strategy.rank}.keras")), first)
         assert_close(fit(model), second)
@@ -88,9 +103,12 @@ def check_broadcast(strategy):
         with strategy.scope():
             variable = tf.Variable(start)
         strategy.extended.runner.initial_values.broadcast_new()
-        np.testing.assert_array_equal(tf.cast(start, tf.int64), values + strategy.rank)  # which shared the variable's buffer
+        # Which shared the variable's buffer.
+        np.testing.assert_array_equal(tf.cast(start, tf.int64), values + strategy.rank)
         first_copy(variable)[1].assign(start[1])  # enables copy-on-read
-        before = np.asarray(memoryview(tf.bitcast(chunks.view_of(first_copy(variable)), tf.uint8))).ctypes.data
+        before = np.asarray(
+            memoryview(tf.bitcast(chunks.view_of(first_copy(variable)), tf.uint8))
+        ).ctypes.data
         strategy.extended.runner.initial_values.broadcast([variable])
         assert dtype != tf.float32 or address(variable) == before
         for copy in copies(variable):

@@ -19,7 +19,12 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, unwrap
 from tfdist.callbacks import CheckpointAndResume, OptimizerRestart, RollbackOnDivergence
-from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedError, UsageError
+from tfdist.errors import (
+    IncompatibleFeaturesError,
+    InvalidArgumentError,
+    UnsupportedError,
+    UsageError,
+)
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation, KFAC, LARS
 from tfdist.plans import shards
@@ -32,8 +37,12 @@ OPTIMIZERS = {
 }
 if keras.__version__ >= "3":
     OPTIMIZERS["Muon"] = lambda: keras.optimizers.Muon(0.01)
-    OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(0.01, use_ema=True, ema_overwrite_frequency=EMA_FREQUENCY)
-    OPTIMIZERS["average inside"] = lambda: GlobalClip(keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3)
+    OPTIMIZERS["average"] = lambda: keras.optimizers.Lamb(
+        0.01, use_ema=True, ema_overwrite_frequency=EMA_FREQUENCY
+    )
+    OPTIMIZERS["average inside"] = lambda: GlobalClip(
+        keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3
+    )
 else:
     OPTIMIZERS["Adafactor"] = lambda: keras.optimizers.Adafactor(0.01)
 
@@ -48,35 +57,45 @@ class Slots(keras.callbacks.Callback):
 
 
 def train(optimizer, callbacks=(), fits=1):
-    """The weights and the optimizer's state after each `fit`, in one list; two or three ranks can share the layers evenly."""
+    """The weights and the optimizer's state after each `fit`, in one list; two or three ranks can
+    share the layers evenly.
+    """
     keras.utils.set_random_seed(1)
     (x, y), found = np.random.default_rng(0).normal(size=(2, 48, 12)).astype("float32"), []
     hidden = [keras.layers.Dense(units, "tanh") for units in (12, 12, 6)]
     model = keras.Sequential([keras.Input((12,)), *hidden, keras.layers.Dense(12)])
     model.compile(OPTIMIZERS[optimizer](), "mse")
     for _ in range(fits):
-        model.fit(x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks))
+        model.fit(
+            x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks)
+        )
         found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
     return found
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+@on_ranks(
+    Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow")
+)
 def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
     slots, found = Slots(), {}
     for optimizer in OPTIMIZERS:
-        expected = once(f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2))
+        expected = once(
+            f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2)
+        )
         strategy = HierarchicalStrategy(shard_optimizer=True)
         with strategy.scope():
             found[optimizer] = train(optimizer, [slots], fits=2)
         assert slots.share <= 1.25 / strategy.size, optimizer
         for mine, theirs in zip(found[optimizer], expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
-    for optimizer in ("Adam", "clipped"):  # gradients are reduced to their owners for the first, and to all ranks for the second
+    # Gradients are reduced to their owners for the first, and to all ranks for the second.
+    for optimizer in ("Adam", "clipped"):
         with HierarchicalStrategy().scope():
             expected = train(optimizer)
         for mine, theirs in zip(found[optimizer][: len(expected)], expected, strict=True):
             np.testing.assert_allclose(mine, theirs, rtol=0, atol=1e-6, err_msg=optimizer)
-    with HierarchicalStrategy(shard_optimizer=True).scope():  # on three ranks, a kernel that has not a row for each
+    # On three ranks, a kernel that has not a row for each.
+    with HierarchicalStrategy(shard_optimizer=True).scope():
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(64)])
         model.compile("adam", "mse")
         model.fit(np.ones((6, 2)), np.ones((6, 64)), batch_size=6, verbose=0)
@@ -91,7 +110,9 @@ class Positions(keras.layers.Layer):
     def call(self, x):
         @tf.custom_gradient
         def read(table):
-            return tf.identity(table), lambda gradient: tf.raw_ops.PlaceholderWithDefault(input=gradient, shape=None)
+            return tf.identity(table), lambda gradient: tf.raw_ops.PlaceholderWithDefault(
+                input=gradient, shape=None
+            )
 
         return x * read(tf.convert_to_tensor(self.table))
 
@@ -110,8 +131,11 @@ def train_positions(optimizer):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_gradients_of_unknown_shape():
-    for optimizer in ("Adam", "LARS"):  # the table is split by rows for the first, and has one owner for the second
-        expected = once(f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer))
+    # The table is split by rows for the first, and has one owner for the second.
+    for optimizer in ("Adam", "LARS"):
+        expected = once(
+            f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer)
+        )
         with HierarchicalStrategy(shard_optimizer=True).scope():
             found = train_positions(optimizer)
         for mine, theirs in zip(found, expected, strict=True):
@@ -121,7 +145,9 @@ def test_gradients_of_unknown_shape():
 def train_on_batches():
     keras.utils.set_random_seed(1)
     x = np.random.default_rng(0).normal(size=(12, 12)).astype("float32")
-    model = keras.Sequential([keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(4)])
+    model = keras.Sequential(
+        [keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(4)]
+    )
     model.compile("adam", "mse")
     for _ in range(3):
         model.train_on_batch(x, x[:, :4])
@@ -147,7 +173,10 @@ def check_state_of_no_variable_is_refused():
     class Own(keras.optimizers.SGD):
         def build(self, variables):
             super().build(variables)
-            self.own = [self.add_variable(shape=variable.shape, initializer="zeros", name="own") for variable in variables]
+            self.own = [
+                self.add_variable(shape=variable.shape, initializer="zeros", name="own")
+                for variable in variables
+            ]
 
     with HierarchicalStrategy(shard_optimizer=True).scope():
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
@@ -180,7 +209,11 @@ def test_saved_models_hold_the_whole_optimizer_state():
         with refused(IncompatibleFeaturesError, sharding=True, dgc="DGC"):
             train("DGC")
     saved = keras.saving.load_model(pathlib.Path("model.keras"))
-    for mine, theirs in zip([*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)], found, strict=True):
+    for mine, theirs in zip(
+        [*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)],
+        found,
+        strict=True,
+    ):
         np.testing.assert_array_equal(mine, theirs)
 
 
@@ -190,10 +223,20 @@ def check_callbacks_that_change_optimizer_state():
     for is_sharded in (False, True):
         keras.utils.set_random_seed(1)
         with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
-            model = keras.Sequential([keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(12)])
+            model = keras.Sequential(
+                [keras.Input((12,)), keras.layers.Dense(12, "tanh"), keras.layers.Dense(12)]
+            )
             model.compile(keras.optimizers.Adam(0.01), "mse")
         callbacks = [RollbackOnDivergence(every_steps=1), OptimizerRestart(epochs=[1])]
-        history = model.fit(x, np.nan_to_num(x), batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=callbacks).history
+        history = model.fit(
+            x,
+            np.nan_to_num(x),
+            batch_size=12,
+            epochs=2,
+            shuffle=False,
+            verbose=0,
+            callbacks=callbacks,
+        ).history
         assert history["rollbacks"] == [1, 2]
         found.append(model.get_weights())
     for mine, theirs in zip(*found, strict=True):
@@ -220,14 +263,19 @@ def test_invalid_options_are_refused():
 def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
     """Two processes have saved in the middle of an epoch; both resume, or one of them alone."""
     strategy = HierarchicalStrategy(shard_optimizer=True)
-    makes = {"Adam": OPTIMIZERS["Adam"], "KFAC": lambda: KFAC(0.1, factor_update_steps=2, inverse_update_steps=3)}
+    makes = {
+        "Adam": OPTIMIZERS["Adam"],
+        "KFAC": lambda: KFAC(0.1, factor_update_steps=2, inverse_update_steps=3),
+    }
     for name, optimizer in makes.items():
         settings = {"optimizer": optimizer, "data": shuffled, "settings": {"every_steps": 2}}
         copy = snapshot(f"{name} whole", f"{name} parts", after_steps=4 + 3)
         whole, _ = run(f"{name} whole", 3, copy, strategy=strategy, **settings)
         if strategy.is_chief:
             shutil.copytree(f"{name} parts", f"{name} alone")
-            alone, _ = run(f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings)
+            alone, _ = run(
+                f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings
+            )
             for mine, theirs in zip(alone.get_weights(), whole.get_weights(), strict=True):
                 np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=name)
         strategy.extended.group.barrier(lambda: "resume together")
@@ -249,17 +297,28 @@ def train_large(optimizer, is_looked_up, callbacks=()):
     # Each token once per batch: Keras's optimizers treat each occurrence as a separate gradient.
     words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
     x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
-    model = keras.Sequential([keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)])
+    model = keras.Sequential(
+        [keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)]
+    )
     model.compile(ELEMENTWISE[optimizer](), "mse")
     for _ in range(2):
-        model.fit(x, generator.normal(size=(48, 2)), batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
+        model.fit(
+            x,
+            generator.normal(size=(48, 2)),
+            batch_size=12,
+            shuffle=False,
+            verbose=0,
+            callbacks=list(callbacks),
+        )
     return [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
 
 
 def check_large(strategy, optimizer, *, is_looked_up):
     """Compares with one process, and returns this rank's share of the optimizer state."""
     slots = Slots()
-    expected = once(("large", optimizer, is_looked_up), lambda: train_large(optimizer, is_looked_up))
+    expected = once(
+        ("large", optimizer, is_looked_up), lambda: train_large(optimizer, is_looked_up)
+    )
     with strategy.scope():
         found = train_large(optimizer, is_looked_up, [slots])
     for mine, theirs in zip(found, expected, strict=True):
@@ -271,7 +330,8 @@ def check_large(strategy, optimizer, *, is_looked_up):
 def test_a_large_variable_is_split_by_rows():
     strategy = HierarchicalStrategy(shard_optimizer=True)
     check_large(strategy, "Adam", is_looked_up=True)
-    assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / strategy.size  # it has two numbers for each weight
+    # It has two numbers for each weight.
+    assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / strategy.size
     check_large(HierarchicalStrategy(shard_optimizer=True), "LARS", is_looked_up=True)
 
 
@@ -284,9 +344,14 @@ def test_sharding_within_hosts():
 
 
 ACCUMULATING = {
-    "scaled": lambda: LossScaleOptimizer(GradientAccumulation(keras.optimizers.AdamW(0.01, epsilon=1e-3), 3), 64.0, 4),
+    "scaled": lambda: LossScaleOptimizer(
+        GradientAccumulation(keras.optimizers.AdamW(0.01, epsilon=1e-3), 3), 64.0, 4
+    ),
     "averaged": lambda: GradientAccumulation(
-        keras.optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=EMA_FREQUENCY), 2
+        keras.optimizers.SGD(
+            0.1, 0.9, use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=EMA_FREQUENCY
+        ),
+        2,
     ),
 }
 if keras.__version__ >= "3":
@@ -296,19 +361,26 @@ if keras.__version__ >= "3":
 
 
 def train_accumulating(optimizer, callbacks=(), epochs=2, **compiled):
-    """With sparse gradients, a last batch of one sample, and epochs that end between two updates."""
+    """With sparse gradients, a last batch of one sample, and epochs that end between two
+    updates.
+    """
     keras.utils.set_random_seed(1)
     generator, layers = np.random.default_rng(0), keras.layers
     x, y = generator.integers(0, 11, (49, 3)), generator.normal(size=(49, 2))
     hidden = [layers.Embedding(11, 4), layers.Flatten(), layers.Dense(12, "tanh")]
     model = keras.Sequential([keras.Input((3,), dtype="int64"), *hidden, layers.Dense(2)])
     model.compile(ACCUMULATING[optimizer](), "mse", **compiled)
-    model.fit(x, y, batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        x, y, batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks)
+    )
     return model
 
 
 def assert_trained_as_in_one_process(model, optimizer, epochs=2):
-    expected = once(("accumulating", optimizer, epochs), lambda: train_accumulating(optimizer, epochs=epochs).get_weights())
+    expected = once(
+        ("accumulating", optimizer, epochs),
+        lambda: train_accumulating(optimizer, epochs=epochs).get_weights(),
+    )
     for mine, theirs in zip(model.get_weights(), expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 
@@ -319,6 +391,11 @@ def test_gradient_accumulation():
     for optimizer in ACCUMULATING:
         with strategy.scope():
             if optimizer == "scaled":
-                train_accumulating(optimizer, [CheckpointAndResume(optimizer)], epochs=1, jit_compile=keras.__version__ >= "3")
+                train_accumulating(
+                    optimizer,
+                    [CheckpointAndResume(optimizer)],
+                    epochs=1,
+                    jit_compile=keras.__version__ >= "3",
+                )
             model = train_accumulating(optimizer, [CheckpointAndResume(optimizer)])
         assert_trained_as_in_one_process(model, optimizer)

@@ -1,4 +1,6 @@
-"""Elastic jobs with gradient accumulation and a sharded optimizer, each shard of which is on two ranks."""
+"""Elastic jobs with gradient accumulation and a sharded optimizer, each shard of which is on two
+ranks.
+"""
 
 import os
 import pathlib
@@ -16,7 +18,10 @@ from tests.elastic.test_fit import Death, some_rows
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import once
-from tests.sharding.test_optimizer_sharding import assert_trained_as_in_one_process, train_accumulating
+from tests.sharding.test_optimizer_sharding import (
+    assert_trained_as_in_one_process,
+    train_accumulating,
+)
 from tests.sync import test_combinations
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
@@ -35,7 +40,9 @@ class Holders(keras.callbacks.Callback):
     """Checks after each epoch that two ranks hold each slot, and that each rank holds some."""
 
     def on_epoch_end(self, epoch, logs=None):
-        held = np.array([first_copy(slot).numpy().size > 0 for slot, _ in slots_of(self.model.optimizer)], int)
+        held = np.array(
+            [first_copy(slot).numpy().size > 0 for slot, _ in slots_of(self.model.optimizer)], int
+        )
         table = self.model.distribute_strategy.extended.group.all_gather_stacked(held)
         assert (table.sum(0) == min(2, len(table))).all(), table
         assert table.any(1).all(), table
@@ -43,12 +50,15 @@ class Holders(keras.callbacks.Callback):
 
 def killed_after(steps):
     death = Death(steps, "callback")
-    death.get_state, death.set_state = dict, lambda state: None  # or CheckpointAndResume warns of its attributes
+    # Or CheckpointAndResume warns of its attributes.
+    death.get_state, death.set_state = dict, lambda state: None
     return death
 
 
 def fall_behind(recovery, at_step):
-    """Fails a step on this rank after the others have committed it, as if its last message had not arrived."""
+    """Fails a step on this rank after the others have committed it, as if its last message had not
+    arrived.
+    """
     train_step, steps = recovery._train_step, []
 
     def fail_once(*args):
@@ -69,7 +79,9 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
     if strategy.rank:
         fall_behind(recovery, at_step=3)
     with strategy.scope():
-        model = train_accumulating("scaled", [killed_after({0: 7, 2: 8}.get(strategy.rank, 99)), Holders()], epochs=3)
+        model = train_accumulating(
+            "scaled", [killed_after({0: 7, 2: 8}.get(strategy.rank, 99)), Holders()], epochs=3
+        )
     assert (strategy.size, recovery.num_retraces) == (1, 0)
     assert_trained_as_in_one_process(model, "scaled", epochs=3)
 
@@ -78,10 +90,20 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
 def test_a_host_is_lost_and_files_hold_the_whole_state():
     place_ranks(pytest.MonkeyPatch(), per_host=2)
     strategy = HierarchicalStrategy(shard_optimizer=True)
-    callbacks = [CheckpointAndResume("saved"), Holders(), keras.callbacks.ModelCheckpoint("model.keras")]
+    callbacks = [
+        CheckpointAndResume("saved"),
+        Holders(),
+        keras.callbacks.ModelCheckpoint("model.keras"),
+    ]
     with strategy.scope():
-        model = train_accumulating("by Keras", [*callbacks, killed_after(7 if strategy.rank < 2 else 99)])
-    for mine, saved in zip(model.optimizer.variables, keras.saving.load_model("model.keras").optimizer.variables, strict=True):
+        model = train_accumulating(
+            "by Keras", [*callbacks, killed_after(7 if strategy.rank < 2 else 99)]
+        )
+    for mine, saved in zip(
+        model.optimizer.variables,
+        keras.saving.load_model("model.keras").optimizer.variables,
+        strict=True,
+    ):
         np.testing.assert_array_equal(mine.numpy(), saved.numpy())
     with strategy.scope():
         model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
@@ -126,7 +148,9 @@ def test_losing_both_holders_is_an_error_and_a_job_that_is_not_elastic_resumes()
     checkpoints = CheckpointAndResume("saved")
     wait = keras.callbacks.LambdaCallback(lambda epoch, logs: checkpoints.wait())
     with strategy.scope(), refused(StateLostError, lost_shards=..., variable=...):
-        train_accumulating("by Keras", [checkpoints, wait, killed_after(7 if strategy.rank < 2 else 99)])
+        train_accumulating(
+            "by Keras", [checkpoints, wait, killed_after(7 if strategy.rank < 2 else 99)]
+        )
     with HierarchicalStrategy(communicator="local", elastic=False).scope():
         model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
     assert (model.history.epoch, model.distribute_strategy.num_replicas_in_sync) == ([1, 2], 2)
@@ -138,7 +162,9 @@ def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled
     x, y = np.random.default_rng(0).normal(size=(2, 48, 64)).astype("float32")
     x[24] *= np.nan if diverges else 1
     with strategy.scope():
-        model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(64, "tanh"), keras.layers.Dense(64)])
+        model = keras.Sequential(
+            [keras.Input((64,)), keras.layers.Dense(64, "tanh"), keras.layers.Dense(64)]
+        )
         model.compile(optimizer(), "mse", **compiled)
     for _ in range(2):
         model.fit(x, y, batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
@@ -148,51 +174,86 @@ def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compression_kfac_and_a_rollback_to_before_a_loss():
     place_ranks(pytest.MonkeyPatch(), per_host=1)
-    strategy, sgd = HierarchicalStrategy(shard_optimizer=True, compression="fp16"), lambda: keras.optimizers.SGD(0.1, 0.9)
+    strategy, sgd = (
+        HierarchicalStrategy(shard_optimizer=True, compression="fp16"),
+        lambda: keras.optimizers.SGD(0.1, 0.9),
+    )
     alone = HierarchicalStrategy(communicator="local", elastic=False)
 
     def check(name, optimizer, callbacks=(), deaths=(), **settings):
         found = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
-        expected = once(("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings))
+        expected = once(
+            ("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings)
+        )
         np.testing.assert_allclose(found, expected, atol=2e-4, err_msg=name)  # the rounding of fp16
 
     check("K-FAC", lambda: GradientAccumulation(KFAC(0.1, damping=0.1), 2))
     check("eager", lambda: keras.optimizers.Adafactor(0.01), run_eagerly=True)
-    check("rollback", sgd, [RollbackOnDivergence(every_steps=3)], [killed_after(1 if strategy.rank == 1 else 99)], diverges=True)
+    check(
+        "rollback",
+        sgd,
+        [RollbackOnDivergence(every_steps=3)],
+        [killed_after(1 if strategy.rank == 1 else 99)],
+        diverges=True,
+    )
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compiling_for_fewer_ranks_leaves_no_trace():
     strategy, sizes = HierarchicalStrategy(shard_optimizer=True), []
     group = strategy.extended.group
-    group.reconfigure = lambda world, reconfigure=group.reconfigure: sizes.append(world.size) or reconfigure(world)
+    group.reconfigure = lambda world, reconfigure=group.reconfigure: (
+        sizes.append(world.size) or reconfigure(world)
+    )
 
     def train(strategy, *callbacks, **compiled):
         keras.utils.set_random_seed(1)
-        data = tf.data.Dataset.from_tensor_slices(some_rows(72)).map(lambda x, y: (2 * x, y)).batch(9)
+        data = (
+            tf.data.Dataset.from_tensor_slices(some_rows(72)).map(lambda x, y: (2 * x, y)).batch(9)
+        )
         with strategy.scope():
             model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
             model.compile(keras.optimizers.SGD(0.05, 0.9), "mse", **compiled)
-        return [model.fit(data, shuffle=False, verbose=0, callbacks=list(callbacks)).history["loss"], *model.get_weights()]
+        return [
+            model.fit(data, shuffle=False, verbose=0, callbacks=list(callbacks)).history["loss"],
+            *model.get_weights(),
+        ]
 
-    found = train(strategy, killed_after(2 if strategy.rank == 1 else 99), jit_compile=True, steps_per_execution=2)
+    found = train(
+        strategy,
+        killed_after(2 if strategy.rank == 1 else 99),
+        jit_compile=True,
+        steps_per_execution=2,
+    )
     assert sizes == [2, 3, 2, 3, 2]
-    for mine, theirs in zip(found, once("precompiled", lambda: train(tf.distribute.get_strategy())), strict=True):
+    for mine, theirs in zip(
+        found, once("precompiled", lambda: train(tf.distribute.get_strategy())), strict=True
+    ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_gradients_that_dgc_accumulates_locally_are_never_applied_twice():
-    """Each update adds 1. In the first a rank falls behind; in the third one is lost, with a third of one of two batches."""
+    """Each update adds 1.
+
+    In the first a rank falls behind; in the third one is lost, with a third of one of two batches.
+    """
     strategy = HierarchicalStrategy()
     if strategy.rank == 2:
         fall_behind(strategy.extended.runner.recovery, at_step=2)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential(
+            [keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")]
+        )
         model.compile(GradientAccumulation(DGC(1.0, momentum=0.0), 2), "mae")
     death = killed_after(5 if strategy.rank == 1 else 99)
-    pause = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: time.sleep(0.5 * (batch == 4)))  # all commit it
-    model.fit(np.ones((48, 1)), np.full((48, 1), 99.0), batch_size=6, verbose=0, callbacks=[pause, death])
+    # All commit it.
+    pause = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: time.sleep(0.5 * (batch == 4))
+    )
+    model.fit(
+        np.ones((48, 1)), np.full((48, 1), 99.0), batch_size=6, verbose=0, callbacks=[pause, death]
+    )
     np.testing.assert_allclose(model.get_weights()[0], 4 - 1 / 6, atol=1e-5)
 
 
@@ -209,23 +270,42 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
 
         keras.utils.set_random_seed(1)
         with strategy.scope():
-            model, other = (keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)]) for _ in range(2))
+            model, other = (
+                keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)]) for _ in range(2)
+            )
             for each in (model, other):
                 each.compile(keras.optimizers.SGD(0.05, 0.9), "mse")
         interruption = keras.callbacks.LambdaCallback(on_train_batch_begin=interrupt)
-        model.fit(*some_rows(36), batch_size=6, shuffle=False, verbose=0, callbacks=[interruption, *callbacks])
+        model.fit(
+            *some_rows(36),
+            batch_size=6,
+            shuffle=False,
+            verbose=0,
+            callbacks=[interruption, *callbacks],
+        )
         return model.get_weights()
 
     strategy = HierarchicalStrategy(shard_optimizer=True)
     found = train(strategy, killed_after(3 if strategy.rank == 0 else 99))
-    for mine, theirs in zip(found, once("interrupted", lambda: train(tf.distribute.get_strategy())), strict=True):
+    for mine, theirs in zip(
+        found, once("interrupted", lambda: train(tf.distribute.get_strategy())), strict=True
+    ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
 def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     world, model = World(0, Topology(("a", "a"), (1, 1))), mock.Mock(tfdist_jit_is_auto=False)
-    group = mock.Mock(global_world=world, has_constants=False, elastic_reducer=None, barrier=lambda purpose, value: value)
-    runner = mock.Mock(group=group, noise_scale_meter=None, **{"recovery.is_joining": False, "sync.has_local_steps": False})
+    group = mock.Mock(
+        global_world=world,
+        has_constants=False,
+        elastic_reducer=None,
+        barrier=lambda purpose, value: value,
+    )
+    runner = mock.Mock(
+        group=group,
+        noise_scale_meter=None,
+        **{"recovery.is_joining": False, "sync.has_local_steps": False},
+    )
     step = mock.Mock(side_effect=tf.errors.ResourceExhaustedError(None, None, "OOM"))
     with pytest.raises(tf.errors.ResourceExhaustedError, match="TFDIST_PRECOMPILE=0"):
         precompile(step, model, runner, 1)
@@ -245,4 +325,6 @@ def test_each_host_resumes_with_its_own_state_after_the_model_was_saved():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
         options = {"elastic": True, "shard_optimizer": "hosts"}
-        test_combinations.train_and_resume("hosts", LocalSGD(3, scope="hosts"), options=options, callbacks=[Saving()])
+        test_combinations.train_and_resume(
+            "hosts", LocalSGD(3, scope="hosts"), options=options, callbacks=[Saving()]
+        )

@@ -21,7 +21,9 @@ X, Y = some_data(16)
 
 def placements(model):
     return [
-        each.tfdist_placement for each in all_variables(model) if getattr(each, "tfdist_placement", None) and each.shape.rank == 2
+        each.tfdist_placement
+        for each in all_variables(model)
+        if getattr(each, "tfdist_placement", None) and each.shape.rank == 2
     ]
 
 
@@ -38,7 +40,9 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
         model.compile("adam", "mse")
     assert not any(each.is_on_device for each in placements(model))
     forward, seen = tf.function(lambda x: model(x)), []
-    look = keras.callbacks.LambdaCallback(on_batch_end=lambda batch, logs: seen.append(forward(X)) if strategy.rank == 1 else None)
+    look = keras.callbacks.LambdaCallback(
+        on_batch_end=lambda batch, logs: seen.append(forward(X)) if strategy.rank == 1 else None
+    )
     model.fit(X, Y, batch_size=8, shuffle=False, verbose=0, callbacks=[look])
     predicted = model.predict(X, verbose=0)
     assert len(placements(model)) == 6
@@ -55,7 +59,9 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
         if strategy.is_chief:
             model.load_weights(f"{folder}/model.weights.h5")
         assert not any(each.is_on_device for each in placements(model))
-        np.testing.assert_allclose(model.evaluate(X, Y, verbose=0), np.mean((predicted - Y) ** 2), rtol=1e-5)
+        np.testing.assert_allclose(
+            model.evaluate(X, Y, verbose=0), np.mean((predicted - Y) ** 2), rtol=1e-5
+        )
         model.fit(X, Y, batch_size=8, shuffle=False, verbose=0)
         if strategy.is_chief:  # the other rank exits meanwhile
             with alone():
@@ -77,7 +83,13 @@ def test_export_and_callbacks_that_change_optimizer_state():
         with refused(UsageError, thread=...), concurrent.futures.ThreadPoolExecutor() as pool:
             pool.submit(model.get_weights).result()
 
-    model.fit(X, Y, batch_size=8, verbose=0, callbacks=[keras.callbacks.LambdaCallback(on_batch_end=read_in_thread)])
+    model.fit(
+        X,
+        Y,
+        batch_size=8,
+        verbose=0,
+        callbacks=[keras.callbacks.LambdaCallback(on_batch_end=read_in_thread)],
+    )
     with tempfile.TemporaryDirectory() as folder:
         model.export(folder)
         loaded = tf.saved_model.load(folder)
@@ -93,10 +105,18 @@ def test_a_custom_training_loop():
         def step(x, y):
             with tf.GradientTape() as tape:
                 loss = tf.reduce_sum((model(x) - y) ** 2) / 8
-            optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights, strict=True))
+            optimizer.apply_gradients(
+                zip(
+                    tape.gradient(loss, model.trainable_weights),
+                    model.trainable_weights,
+                    strict=True,
+                )
+            )
 
         run = tf.function(lambda batch: strategy.run(step, batch))
-        for batch in strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)):
+        for batch in strategy.experimental_distribute_dataset(
+            tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)
+        ):
             run(batch)
         return model, lambda: (strategy.run(step, batch), tf.norm(model.weights[0]))
 

@@ -24,28 +24,55 @@ class Shares(keras.callbacks.Callback):
     """Checks that two ranks hold half of each variable, and the others nothing."""
 
     def on_train_batch_end(self, batch, logs=None):
-        variables = [each for each in sharded_among(training_variables_of(self.model)) if each.shape == (6, 6)]
+        variables = [
+            each
+            for each in sharded_among(training_variables_of(self.model))
+            if each.shape == (6, 6)
+        ]
         sizes = np.array([np.size(read_copy(each.shard)) for each in variables])
         assert len(variables) >= 4
         assert not any(each.is_whole for each in variables)
-        assert (np.sort(self.model.distribute_strategy.extended.group.all_gather_stacked(sizes).T) == [0, 0, 18, 18]).all()
+        assert (
+            np.sort(self.model.distribute_strategy.extended.group.all_gather_stacked(sizes).T)
+            == [0, 0, 18, 18]
+        ).all()
 
 
 def deep():
-    return keras.Sequential([keras.Input((6,)), *(dense(6, n, activation="tanh", use_bias=n == 1) for n in range(3)), dense(1, 9)])
+    return keras.Sequential(
+        [
+            keras.Input((6,)),
+            *(dense(6, n, activation="tanh", use_bias=n == 1) for n in range(3)),
+            dense(1, 9),
+        ]
+    )
 
 
 def momentum():
     return keras.optimizers.SGD(0.1, 0.9)
 
 
-def train(schedule=None, build=deep, optimizer=momentum, data=None, balance=(2, 2), jit_compile=False, epochs=2, **fit):
+def train(
+    schedule=None,
+    build=deep,
+    optimizer=momentum,
+    data=None,
+    balance=(2, 2),
+    jit_compile=False,
+    epochs=2,
+    **fit,
+):
     model = build()
     if schedule:
-        model = PipelineModel(model, None, schedule, 2 if schedule in ("gpipe", "1f1b") else None, list(balance))
+        model = PipelineModel(
+            model, None, schedule, 2 if schedule in ("gpipe", "1f1b") else None, list(balance)
+        )
     model.compile(optimizer(), "mse", jit_compile=jit_compile)
     history = model.fit(*(data or some_data(24)), 8, epochs, 0, shuffle=False, **fit).history
-    return [*(model.unpipelined() if schedule else model).get_weights(), *(history[name][-1] for name in sorted(history))]
+    return [
+        *(model.unpipelined() if schedule else model).get_weights(),
+        *(history[name][-1] for name in sorted(history)),
+    ]
 
 
 def assert_close(found, expected):
@@ -67,7 +94,10 @@ def test_asynchronous_schedules():
     for schedule in ("stash", "spectrain"):
         with strategy.scope():
             found = train(schedule, epochs=1, callbacks=[Shares()])
-        assert_close(found, once(("stage weights", schedule), lambda schedule=schedule: train(schedule, epochs=1)))
+        assert_close(
+            found,
+            once(("stage weights", schedule), lambda schedule=schedule: train(schedule, epochs=1)),
+        )
 
 
 def varied():
@@ -81,14 +111,25 @@ def varied():
 @on_ranks(Layout(4, 1, "mpi"))
 def test_xla_loss_scaling_clipping_and_tied_weights():
     def optimizer():
-        return LossScaleOptimizer(keras.optimizers.SGD(0.1, 0.9, global_clipnorm=0.3), initial_scale=4.0)
+        return LossScaleOptimizer(
+            keras.optimizers.SGD(0.1, 0.9, global_clipnorm=0.3), initial_scale=4.0
+        )
 
     tokens = np.arange(64, dtype="int32").reshape(16, 4) ** 2 % 31
-    given = {"build": varied, "optimizer": optimizer, "data": (tokens, TARGETS[:16]), "balance": (4, 3)}
+    given = {
+        "build": varied,
+        "optimizer": optimizer,
+        "data": (tokens, TARGETS[:16]),
+        "balance": (4, 3),
+    }
     with sharding(pipelined=2).scope():
         found = train("gpipe", jit_compile=True, **given)
     # Reading the whole table makes its gradient dense, as a pipeline's is.
-    with mock.patch.object(keras.layers.Embedding, "call", lambda self, indices: tf.one_hot(indices, 32) @ (1.0 * self.embeddings)):
+    with mock.patch.object(
+        keras.layers.Embedding,
+        "call",
+        lambda self, indices: tf.one_hot(indices, 32) @ (1.0 * self.embeddings),
+    ):
         assert_close(found, once("varied stage weights", lambda: train(**given)))
 
 
@@ -96,7 +137,13 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
 def test_statistics_and_small_slots_are_saved_and_resumed():
     def build():
         return keras.Sequential(
-            [keras.Input((6,)), dense(6, 1), dense(6, 2, activation="tanh"), keras.layers.BatchNormalization(), dense(1, 3)]
+            [
+                keras.Input((6,)),
+                dense(6, 1),
+                dense(6, 2, activation="tanh"),
+                keras.layers.BatchNormalization(),
+                dense(1, 3),
+            ]
         )
 
     given, strategy = (
@@ -105,7 +152,14 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
     )
     with strategy.scope():
         train("gpipe", epochs=1, callbacks=[CheckpointAndResume("saved")], **given)
-        found = train("gpipe", callbacks=[CheckpointAndResume("saved"), keras.callbacks.ModelCheckpoint("model.keras")], **given)
+        found = train(
+            "gpipe",
+            callbacks=[
+                CheckpointAndResume("saved"),
+                keras.callbacks.ModelCheckpoint("model.keras"),
+            ],
+            **given,
+        )
     strategy.extended.group.barrier(lambda: "finish reading")
     with HierarchicalStrategy(pipelined=2).scope():
         assert_close(found, train("gpipe", **given))

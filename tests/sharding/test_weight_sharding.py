@@ -22,7 +22,10 @@ from tfdist.plans import shards
 from tfdist.sharding.weights.collectives import ShardCollectives
 
 _random = np.random.default_rng(0)
-TOKENS, TARGETS = _random.integers(0, 23, (17, 4)).astype("int32"), _random.normal(size=(17, 1)).astype("float32")
+TOKENS, TARGETS = (
+    _random.integers(0, 23, (17, 4)).astype("int32"),
+    _random.normal(size=(17, 1)).astype("float32"),
+)
 FIT = {"batch_size": 8, "epochs": 2}  # the last batch leaves ranks without samples
 
 
@@ -51,17 +54,30 @@ def traced_messages():
 def check(strategy, build, optimizer, data=None, tolerance=1e-5, fit=FIT, **arguments):
     arguments = {name: lambda value=value: value for name, value in arguments.items()}
     with traced_messages() as messages:
-        results = train(strategy, build, data or some_data(17), fit=fit, optimizer=optimizer, loss=lambda: "mse", **arguments)
+        results = train(
+            strategy,
+            build,
+            data or some_data(17),
+            fit=fit,
+            optimizer=optimizer,
+            loss=lambda: "mse",
+            **arguments,
+        )
     assert_same_training(results, tolerance)
     return results[0][0], messages
 
 
 class Tied(keras.Model):
-    """Subclassed, with tied embeddings, a frozen layer, a regularizer, a convolution and, on Keras 3, LoRA."""
+    """Subclassed, with tied embeddings, a frozen layer, a regularizer, a convolution and, on Keras
+    3, LoRA.
+    """
 
     def __init__(self):
         super().__init__()
-        self.table, self.frozen = keras.layers.Embedding(23, 5, init(1)), dense(5, 2, trainable=False)
+        self.table, self.frozen = (
+            keras.layers.Embedding(23, 5, init(1)),
+            dense(5, 2, trainable=False),
+        )
         self.conv = keras.layers.Conv1D(5, 3, kernel_initializer=init(3), kernel_regularizer="l2")
         self.adapted = dense(5, 4, activation="tanh")
         self(TOKENS)
@@ -75,12 +91,19 @@ class Tied(keras.Model):
 
 def recommender():
     table = keras.layers.Embedding(23, 5, init(1))
-    return keras.Sequential([keras.Input((4,), dtype="int32"), table, keras.layers.Flatten(), dense(1, 2)])
+    return keras.Sequential(
+        [keras.Input((4,), dtype="int32"), table, keras.layers.Flatten(), dense(1, 2)]
+    )
 
 
 @on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
 def test_a_subclassed_model_equals_one_process():
-    _, messages = check(sharding(), Tied, lambda: keras.optimizers.AdamW(0.01, global_clipnorm=0.5), (TOKENS, TARGETS))
+    _, messages = check(
+        sharding(),
+        Tied,
+        lambda: keras.optimizers.AdamW(0.01, global_clipnorm=0.5),
+        (TOKENS, TARGETS),
+    )
     assert (23, 5) in messages["reduce_scatter"]
     assert max(messages["all_gather_numbers"]) >= 4  # the norms of all gradients travel together
 
@@ -88,11 +111,16 @@ def test_a_subclassed_model_equals_one_process():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
     def build():
-        return keras.Sequential([keras.Input((6,)), *(dense(n, n, use_bias=False) for n in (7, 8, 9, 10, 11, 12, 1))])
+        return keras.Sequential(
+            [keras.Input((6,)), *(dense(n, n, use_bias=False) for n in (7, 8, 9, 10, 11, 12, 1))]
+        )
 
-    _, messages = check(sharding(), build, lambda: tfdist.optimizers.LARS(1.0, weight_decay=0.01), some_data(16))
+    _, messages = check(
+        sharding(), build, lambda: tfdist.optimizers.LARS(1.0, weight_decay=0.01), some_data(16)
+    )
     forward = [(6, 7), (7, 8), (8, 9), (9, 10), (10, 11), (11, 12), (12, 1)]
-    assert messages["all_gather"][:11] == [*forward, *forward[4:0:-1]]  # the last two are still there
+    # The last two are still there.
+    assert messages["all_gather"][:11] == [*forward, *forward[4:0:-1]]
     assert messages["order"][7:19].count("reduce_scatter") == 7
     assert messages["order"].index("reduce_scatter") < 9
     assert set(messages["all_gather_numbers"]) == {14}
@@ -101,27 +129,51 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
 @on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
 def test_xla():
     data = TOKENS[:12], TARGETS[:12]
-    check(sharding(), Tied, lambda: keras.optimizers.Adam(0.01, clipnorm=0.5), data, fit={"batch_size": 6}, jit_compile=KERAS_3)
+    check(
+        sharding(),
+        Tied,
+        lambda: keras.optimizers.Adam(0.01, clipnorm=0.5),
+        data,
+        fit={"batch_size": 6},
+        jit_compile=KERAS_3,
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_mixed_precision_skips_a_step_on_all_ranks():
     def optimizer():
-        return tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.SGD(0.1, 0.9), initial_scale=4.0)
+        return tfdist.mixed_precision.LossScaleOptimizer(
+            keras.optimizers.SGD(0.1, 0.9), initial_scale=4.0
+        )
 
     x, y = some_data(16)
     for jit_compile in {False, bool(KERAS_3)}:
-        model, sent = check(sharding(), lambda: mlp(dtype="mixed_float16"), optimizer, (x, y), 1e-3, jit_compile=jit_compile)
+        model, sent = check(
+            sharding(),
+            lambda: mlp(dtype="mixed_float16"),
+            optimizer,
+            (x, y),
+            1e-3,
+            jit_compile=jit_compile,
+        )
         assert (6, 8) in sent["reduce_scatter"]
         before = model.get_weights()
-        model.fit(x[:8], np.where(np.arange(8)[:, None] == 7, np.inf, y[:8]).astype("float32"), batch_size=8, verbose=0)
+        model.fit(
+            x[:8],
+            np.where(np.arange(8)[:, None] == 7, np.inf, y[:8]).astype("float32"),
+            batch_size=8,
+            verbose=0,
+        )
         np.testing.assert_equal(model.get_weights(), before)
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_optimizers():
     strategy, optimizers = sharding(), keras.optimizers
-    makers = [lambda: optimizers.Adafactor(0.01), lambda: optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5)]
+    makers = [
+        lambda: optimizers.Adafactor(0.01),
+        lambda: optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5),
+    ]
     makers.append(lambda: tfdist.optimizers.GradientAccumulation(optimizers.Adam(0.01), 2))
     if KERAS_3:
         makers += [lambda: optimizers.Lamb(0.01), lambda: optimizers.Muon(0.01)]
@@ -141,10 +193,21 @@ def test_recomputation_loops_constraints_and_statistics():
             keras.layers.Reshape((2, 3)),
             keras.layers.SimpleRNN(4, kernel_initializer=init(1), recurrent_initializer=init(2)),
         ]
-        layers += [Recomputed(5, "tanh", kernel_initializer=init(3)), keras.layers.BatchNormalization(synchronized=True)]
-        return keras.Sequential([keras.Input((6,)), *layers, dense(1, 4, kernel_constraint=keras.constraints.MaxNorm(0.5))])
+        layers += [
+            Recomputed(5, "tanh", kernel_initializer=init(3)),
+            keras.layers.BatchNormalization(synchronized=True),
+        ]
+        return keras.Sequential(
+            [
+                keras.Input((6,)),
+                *layers,
+                dense(1, 4, kernel_constraint=keras.constraints.MaxNorm(0.5)),
+            ]
+        )
 
-    check(sharding(), build, lambda: keras.optimizers.SGD(0.1), some_data(16), steps_per_execution=2)
+    check(
+        sharding(), build, lambda: keras.optimizers.SGD(0.1), some_data(16), steps_per_execution=2
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
@@ -156,7 +219,8 @@ def test_only_the_rows_that_are_looked_up_travel():
             assert (23, 5) in messages["look_up"]
             assert (23, 5) not in messages["all_gather"] + messages["reduce_scatter"]
     predicted = model.predict(TOKENS[:8], verbose=0)
-    with mock.patch.object(strategy._coordinator, "request", side_effect=AssertionError):  # `shard_optimizer` leaves it whole
+    # `shard_optimizer` leaves it whole.
+    with mock.patch.object(strategy._coordinator, "request", side_effect=AssertionError):
         np.testing.assert_allclose(predicted, model(TOKENS[:8]), atol=1e-6)
     with pytest.raises(tf.errors.InvalidArgumentError, match="sharded table"):
         model.predict(TOKENS[:8] + 23 * (np.arange(8)[:, None] == 7).astype("int32"), verbose=0)
@@ -173,9 +237,16 @@ def test_tables_under_shard_optimizer_with_norms_and_eagerly():
 
 @on_ranks(Layout(4, 1, "mpi"))
 def test_within_hosts():
-    with mock.patch.object(socket, "gethostname", return_value=f"host-{read_launch(os.environ).rank // 2}"):
+    with mock.patch.object(
+        socket, "gethostname", return_value=f"host-{read_launch(os.environ).rank // 2}"
+    ):
         strategy = sharding(shard_weights="hosts")
-    model, _ = check(strategy, recommender, lambda: keras.optimizers.SGD(0.1, 0.9, clipnorm=0.1), (TOKENS[:16], TARGETS[:16]))
+    model, _ = check(
+        strategy,
+        recommender,
+        lambda: keras.optimizers.SGD(0.1, 0.9, clipnorm=0.1),
+        (TOKENS[:16], TARGETS[:16]),
+    )
     table = model.weights[0].value if KERAS_3 else model.weights[0]
     assert table.tfdist_placement.shard.shape == [12 - strategy.rank % 2, 5]
 

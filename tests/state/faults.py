@@ -1,4 +1,6 @@
-"""Faults at seeded moments of a save by two ranks that keep one checkpoint; after each, the last committed one must load."""
+"""Faults at seeded moments of a save by two ranks that keep one checkpoint; after each, the last
+committed one must load.
+"""
 
 import contextlib
 import errno
@@ -31,7 +33,10 @@ def save_epoch(folder, epoch):
 
     def on_rank(group):
         half = range(group.rank * LENGTH // 2, (group.rank + 1) * LENGTH // 2)
-        state = {"v0": values(epoch), "v1": Shard(values(epoch)[half.start : half.stop], (LENGTH,), half)}
+        state = {
+            "v0": values(epoch),
+            "v1": Shard(values(epoch)[half.start : half.stop], (LENGTH,), half),
+        }
         with contextlib.suppress(storage.StorageError):
             return save(folder, at_epoch(epoch), state, group, keep=1)
 
@@ -54,11 +59,16 @@ def assert_recovers(folder, epoch):
 
 
 def kill(folder, moments):
-    """SIGKILL of a process that does nothing but save. Returns how many kills left unfinished or unreferenced files."""
+    """SIGKILL of a process that does nothing but save.
+
+    Returns how many kills left unfinished or unreferenced files.
+    """
     epoch = interrupted = 0
     for share in np.random.default_rng(0).random(moments):
         command = [sys.executable, "-m", "tests.state.faults", str(folder), str(epoch + 1)]
-        with subprocess.Popen(command, cwd=pathlib.Path(__file__).parents[2], stdout=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(
+            command, cwd=pathlib.Path(__file__).parents[2], stdout=subprocess.PIPE, text=True
+        ) as process:
             try:
                 first = process.stdout.readline()
                 time.sleep(share * float(first.split()[1]))
@@ -95,7 +105,9 @@ def disk_with(free_bytes):
 def fill_disk(folder, moments):
     """Every other save would replace the committed checkpoint. Returns how many saves failed."""
     assert save_epoch(folder, 1)
-    for moment, free_bytes in enumerate(np.random.default_rng(0).integers(8 * LENGTH, size=moments).tolist()):
+    for moment, free_bytes in enumerate(
+        np.random.default_rng(0).integers(8 * LENGTH, size=moments).tolist()
+    ):
         with disk_with(free_bytes):
             assert not save_epoch(folder, 1 + moment % 2)
         assert loaded_epoch(folder) == 1
@@ -126,24 +138,40 @@ class Outages:
 @contextlib.contextmanager
 def s3_server():
     """Moto's server on loopback, with the bucket "runs". Only tfdist retries, twice and at once."""
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("AWS_") and "proxy" not in name.lower()}
+    environ = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("AWS_") and "proxy" not in name.lower()
+    }
     environ |= dict.fromkeys(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], "testing")
     environ |= dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"], os.devnull)
-    environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_DEFAULT_REGION": "us-east-1", "AWS_MAX_ATTEMPTS": "1"}
-    with mock.patch.dict(os.environ, environ, clear=True), mock.patch.object(storage.Bucket, "delays_s", (0, 0)):
+    environ |= {
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_MAX_ATTEMPTS": "1",
+    }
+    with (
+        mock.patch.dict(os.environ, environ, clear=True),
+        mock.patch.object(storage.Bucket, "delays_s", (0, 0)),
+    ):
         import s3fs
         from moto.moto_server.werkzeug_app import create_backend_app
         from werkzeug.serving import make_server
 
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        server = make_server("127.0.0.1", 0, outages := Outages(create_backend_app("s3")), threaded=True)
+        server = make_server(
+            "127.0.0.1", 0, outages := Outages(create_backend_app("s3")), threaded=True
+        )
         threading.Thread(target=server.serve_forever, daemon=True).start()
         os.environ["AWS_ENDPOINT_URL"] = endpoint = f"http://127.0.0.1:{server.port}"
         try:
-            files = s3fs.S3FileSystem(endpoint_url=endpoint, use_listings_cache=False, skip_instance_cache=True)
+            files = s3fs.S3FileSystem(
+                endpoint_url=endpoint, use_listings_cache=False, skip_instance_cache=True
+            )
             files.retries = 1
             files.makedirs("runs", exist_ok=True)
-            with mock.patch("fsspec.filesystem", return_value=files):  # each new client takes half a second
+            # Each new client takes half a second.
+            with mock.patch("fsspec.filesystem", return_value=files):
                 yield outages
         finally:
             server.shutdown()
@@ -151,12 +179,17 @@ def s3_server():
 
 
 def fail_bucket(outages, folder, moments):
-    """The bucket fails from some request of a save on. Returns how many saves failed; the others were committed by then."""
+    """The bucket fails from some request of a save on.
+
+    Returns how many saves failed; the others were committed by then.
+    """
     assert save_epoch(folder, 1)
     outages.fail()
     assert save_epoch(folder, 2)
     epoch, failed = 2, 0
-    for moment, after in enumerate(np.random.default_rng(0).integers(outages.requests, size=moments)):
+    for moment, after in enumerate(
+        np.random.default_rng(0).integers(outages.requests, size=moments)
+    ):
         outages.fail(after)
         is_saved = save_epoch(folder, epoch + moment % 2)
         outages.fail()

@@ -59,7 +59,13 @@ def at_epoch(epoch):
 def save(folder, about, arrays, group=None, keep=2):
     group = group or Group()
     writer = CheckpointWriter(storage_at(folder), group, keep)
-    writer.prepare({name: each if isinstance(each, Shard) else Shard.whole(each) for name, each in arrays.items()}, about)
+    writer.prepare(
+        {
+            name: each if isinstance(each, Shard) else Shard.whole(each)
+            for name, each in arrays.items()
+        },
+        about,
+    )
     writer.start()
     return writer.wait()
 
@@ -76,7 +82,11 @@ def files(folder):
 
 def pack(about, arrays):
     """A file as 1.0.0 wrote it."""
-    np.savez(buffer := io.BytesIO(), **arrays, __about__=np.frombuffer(json.dumps(about).encode(), np.uint8))
+    np.savez(
+        buffer := io.BytesIO(),
+        **arrays,
+        __about__=np.frombuffer(json.dumps(about).encode(), np.uint8),
+    )
     return buffer.getvalue()
 
 

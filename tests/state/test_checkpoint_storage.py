@@ -1,4 +1,6 @@
-"""Writing and reading checkpoints, without TensorFlow. benchmarks/checkpoint.py injects the faults at more moments."""
+"""Writing and reading checkpoints, without TensorFlow. benchmarks/checkpoint.py injects the faults
+at more moments.
+"""
 
 import importlib.util
 import os
@@ -27,18 +29,26 @@ def part_of(group, whole=WHOLE):
 
 
 def save_parts(folder, epoch, whole=WHOLE):
-    return on_threads(2, lambda group: save(folder, at_epoch(epoch), {"v0": part_of(group, whole)}, group))
+    return on_threads(
+        2, lambda group: save(folder, at_epoch(epoch), {"v0": part_of(group, whole)}, group)
+    )
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.parametrize(("writers", "readers"), [(1, 3), (3, 1), (3, 2), (2, 2), (2, 4)])
-def test_any_number_of_ranks_reads_what_any_number_wrote(writers, readers, is_shared, tmp_path, monkeypatch):
+def test_any_number_of_ranks_reads_what_any_number_wrote(
+    writers, readers, is_shared, tmp_path, monkeypatch
+):
     monkeypatch.setattr(checkpoint_file, "BLOCK_BYTES", 40)
     others = {"text": np.array("LocalSGD"), "empty": np.zeros((2, 0)), "flag": np.array(True)}
     rows = np.outer(np.arange(1, writers + 1), WHOLE)
 
     def write(group):
-        state = {"v0": part_of(group), "own1": Shard.row(rows[group.rank], group.rank, group.size), **others}
+        state = {
+            "v0": part_of(group),
+            "own1": Shard.row(rows[group.rank], group.rank, group.size),
+            **others,
+        }
         assert save(tmp_path / str(0 if is_shared else group.rank), at_epoch(1), state, group)
 
     def read(group):
@@ -56,7 +66,9 @@ def test_any_number_of_ranks_reads_what_any_number_wrote(writers, readers, is_sh
 def test_ranks_that_share_a_folder_send_no_arrays(tmp_path, monkeypatch):
     monkeypatch.delattr(Group, "broadcast_array")
     assert save_parts(tmp_path, 1) == [True, True]
-    parts = on_threads(3, lambda group: newest(Folder(tmp_path), group)[1].read("v0", part_of(group).span))
+    parts = on_threads(
+        3, lambda group: newest(Folder(tmp_path), group)[1].read("v0", part_of(group).span)
+    )
     np.testing.assert_array_equal(np.concatenate(parts), WHOLE)
 
 
@@ -71,7 +83,11 @@ def test_a_shard_is_read_without_the_memory_for_the_whole(tmp_path):
 
 
 def test_the_snapshot_is_written_while_the_values_change(tmp_path, monkeypatch):
-    may_write, values, writer = threading.Event(), WHOLE.copy(), CheckpointWriter(Folder(tmp_path), Group(), 1)
+    may_write, values, writer = (
+        threading.Event(),
+        WHOLE.copy(),
+        CheckpointWriter(Folder(tmp_path), Group(), 1),
+    )
     write = Folder.write
     monkeypatch.setattr(Folder, "write", lambda *args: may_write.wait(10) and write(*args))
     writer.prepare({"v0": Shard.whole(values)}, at_epoch(1))
@@ -84,7 +100,9 @@ def test_the_snapshot_is_written_while_the_values_change(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_rank_0_commits_without_a_collective_but_only_with_all_shards(is_lost, tmp_path, monkeypatch):
+def test_rank_0_commits_without_a_collective_but_only_with_all_shards(
+    is_lost, tmp_path, monkeypatch
+):
     monkeypatch.setattr(checkpoint_writer, "_PATIENCE_S", 0.05 if is_lost else 30)
 
     def write(group):
@@ -101,7 +119,12 @@ def test_rank_0_commits_without_a_collective_but_only_with_all_shards(is_lost, t
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_nan_on_one_rank_or_a_full_disk_commits_nothing(is_shared, tmp_path):
     def write(group, whole):
-        return save(tmp_path / str(0 if is_shared else group.rank), at_epoch(1), {"v0": part_of(group, whole)}, group)
+        return save(
+            tmp_path / str(0 if is_shared else group.rank),
+            at_epoch(1),
+            {"v0": part_of(group, whole)},
+            group,
+        )
 
     def fail(group):
         with pytest.raises(StorageError, match="No space left"):
@@ -118,23 +141,45 @@ def test_a_damaged_shard_means_the_previous_checkpoint(damage, tmp_path):
     for epoch in (1, 2):
         save_parts(tmp_path, epoch)
     damage(*tmp_path.glob("epoch-000002.*.shard"))
-    assert on_threads(2, lambda group: newest(Folder(tmp_path), group)[0]) == ["epoch-000001.tfdist"] * 2
+    assert (
+        on_threads(2, lambda group: newest(Folder(tmp_path), group)[0])
+        == ["epoch-000001.tfdist"] * 2
+    )
 
 
 def test_only_our_old_files_are_removed_and_only_after_the_folder_is_synced(tmp_path, monkeypatch):
     save_parts(tmp_path, 1)
-    for name in ("notes.tmp", "epoch-000009.tfdist", "epoch-000005.tmp", ".epoch-000005.tfdist.ab.tmp", "epoch-000005.ab.1.shard"):
+    for name in (
+        "notes.tmp",
+        "epoch-000009.tfdist",
+        "epoch-000005.tmp",
+        ".epoch-000005.tfdist.ab.tmp",
+        "epoch-000005.ab.1.shard",
+    ):
         (tmp_path / name).write_text("damaged")
     synced = {}
     monkeypatch.setattr(storage, "sync", lambda path: synced.update({path: len(files(tmp_path))}))
     save(tmp_path, at_epoch(2), {"v0": WHOLE}, keep=1)
     assert synced[tmp_path] == 3
-    assert sorted(os.listdir(tmp_path)) == ["epoch-000002.tfdist", "epoch-000009.tfdist", "notes.tmp"]
+    assert sorted(os.listdir(tmp_path)) == [
+        "epoch-000002.tfdist",
+        "epoch-000009.tfdist",
+        "notes.tmp",
+    ]
 
 
 def test_files_that_users_name_by_epoch_stay():
-    theirs = ["epoch-000001.weights.h5.tmp", ".epoch-000001.csv.tmp", "epoch-000001.shard", "epoch-000001.predictions.0.shard"]
-    ours = ["epoch-000001.0f-1.2.shard", ".epoch-000001.0f-1.2.shard.ab.tmp", "..epoch-000001.tfdist.0f-1.0.tmp.ab.tmp"]
+    theirs = [
+        "epoch-000001.weights.h5.tmp",
+        ".epoch-000001.csv.tmp",
+        "epoch-000001.shard",
+        "epoch-000001.predictions.0.shard",
+    ]
+    ours = [
+        "epoch-000001.0f-1.2.shard",
+        ".epoch-000001.0f-1.2.shard.ab.tmp",
+        "..epoch-000001.tfdist.0f-1.0.tmp.ab.tmp",
+    ]
     assert checkpoint_file.leftovers(theirs + ours, []) == ours
 
 

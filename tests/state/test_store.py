@@ -26,7 +26,9 @@ class Counter:
 
 
 def stored(state):
-    return Checkpoint({}, {name: shard.flat().reshape(shard.shape) for name, shard in state.items()})
+    return Checkpoint(
+        {}, {name: shard.flat().reshape(shard.shape) for name, shard in state.items()}
+    )
 
 
 @pytest.fixture
@@ -84,7 +86,9 @@ def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, sto
         inside.assign_add([5.0, 5.0])
         outside.assign_add(1.0)
         store.restore(snapshot)
-        assert [copy.numpy().tolist() for copy in inside.values] == [[1, 2]] * strategy.num_replicas_in_sync
+        assert [copy.numpy().tolist() for copy in inside.values] == [
+            [1, 2]
+        ] * strategy.num_replicas_in_sync
     assert outside.numpy() == 2
 
 

@@ -1,4 +1,6 @@
-"""Programs whose last batch has one sample, with kernels that fail on an empty batch and on an invented sample."""
+"""Programs whose last batch has one sample, with kernels that fail on an empty batch and on an
+invented sample.
+"""
 
 import keras
 import numpy as np
@@ -14,7 +16,9 @@ class Alignment(layers.Layer):
 
     def call(self, logits, tokens):
         labels = tf.sparse.from_dense(tf.cast(tokens, tf.int32))
-        return tf.nn.ctc_loss(labels, logits, None, tf.fill(tf.shape(logits)[:1], 3), False, blank_index=0)[:, None]
+        return tf.nn.ctc_loss(
+            labels, logits, None, tf.fill(tf.shape(logits)[:1], 3), False, blank_index=0
+        )[:, None]
 
 
 class Seen(keras.metrics.Metric):
@@ -40,9 +44,14 @@ class Custom(keras.Model):
         with tf.GradientTape() as tape:
             errors = tf.square(self(x, training=True) - y)
             loss = tf.sqrt(tf.reduce_sum(errors)) + 0.1 * tf.reduce_max(errors)
-        self.optimizer.apply_gradients(zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights))
+        self.optimizer.apply_gradients(
+            zip(tape.gradient(loss, self.trainable_weights), self.trainable_weights)
+        )
         context = tf.distribute.get_replica_context()
-        return {"count": context.all_reduce("SUM", tf.shape(x)[0]), "gathered": tf.reduce_sum(context.all_gather(y, 0))}
+        return {
+            "count": context.all_reduce("SUM", tf.shape(x)[0]),
+            "gathered": tf.reduce_sum(context.all_gather(y, 0)),
+        }
 
 
 def norm(y_true, y_pred):
@@ -51,13 +60,19 @@ def norm(y_true, y_pred):
 
 def aligner(cls=keras.Model):
     tokens = keras.Input((3,), dtype="int64")
-    logits = layers.BatchNormalization(synchronized=True, center=False)(layers.Embedding(5, 5)(tokens))
+    logits = layers.BatchNormalization(synchronized=True, center=False)(
+        layers.Embedding(5, 5)(tokens)
+    )
     return cls(tokens, Alignment()(logits, tokens))
 
 
 def results(model, data):
     history = model.fit(data, shuffle=False, verbose=0).history
-    return [*(history[name] for name in sorted(history)), *model.get_weights(), *(v.numpy() for v in model.optimizer.variables)]
+    return [
+        *(history[name] for name in sorted(history)),
+        *model.get_weights(),
+        *(v.numpy() for v in model.optimizer.variables),
+    ]
 
 
 def batches(inputs=TOKENS):
@@ -67,7 +82,11 @@ def batches(inputs=TOKENS):
 def methods(**compiled):
     model = aligner()
     model.compile("adam", norm, metrics=["mae", Seen()], **compiled)
-    return [*results(model, batches()), model.evaluate(batches(), verbose=0), model.predict(TOKENS[:1], verbose=0)]
+    return [
+        *results(model, batches()),
+        model.evaluate(batches(), verbose=0),
+        model.predict(TOKENS[:1], verbose=0),
+    ]
 
 
 def eager():
@@ -98,14 +117,18 @@ def per_rank_pairs():
 
 def per_rank(last_layer=None, local_data=None):
     """The first rank has no data, and the second has all."""
-    model = keras.Sequential([keras.Input((3,)), layers.Dense(1), last_layer or layers.Activation(needs_a_sample)])
+    model = keras.Sequential(
+        [keras.Input((3,)), layers.Dense(1), last_layer or layers.Activation(needs_a_sample)]
+    )
     model.compile("sgd", "mse")
     if local_data is None:
         local_data = batches()
     data = local_data
     strategy = tf.distribute.get_strategy()
     if getattr(strategy, "size", 1) > 1:
-        data = strategy.distribute_datasets_from_function(lambda context: local_data.take(2 * (context.input_pipeline_id == 1)))
+        data = strategy.distribute_datasets_from_function(
+            lambda context: local_data.take(2 * (context.input_pipeline_id == 1))
+        )
     history = model.fit(data, steps_per_epoch=2, shuffle=False, verbose=0).history
     return [history["loss"], *model.get_weights()]
 
@@ -124,10 +147,17 @@ def composite():
 
 
 def stages(wrap=lambda model: model):
-    model = wrap(keras.Sequential([keras.Input((3,)), layers.Dense(2, needs_a_sample), layers.Dense(1, needs_a_sample)]))
+    model = wrap(
+        keras.Sequential(
+            [keras.Input((3,)), layers.Dense(2, needs_a_sample), layers.Dense(1, needs_a_sample)]
+        )
+    )
     model.compile("sgd", "mse")
     data = batches(TOKENS.astype("float32") / 4)
-    return [model.fit(data, shuffle=False, verbose=0).history["loss"], model.predict(data, verbose=0)]
+    return [
+        model.fit(data, shuffle=False, verbose=0).history["loss"],
+        model.predict(data, verbose=0),
+    ]
 
 
 def run(*names):

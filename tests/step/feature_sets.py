@@ -1,7 +1,8 @@
 """One small training that takes any set of features, and the set whose result it must have.
 
-The lossy methods lose nothing on this data, so that one plain Keras process is their oracle too. Both large gradients have rank 2,
-which PowerSGD sends exactly, and only an eighth of the one that DGC sparsifies is not zero.
+The lossy methods lose nothing on this data, so that one plain Keras process is their oracle too.
+Both large gradients have rank 2, which PowerSGD sends exactly, and only an eighth of the one that
+DGC sparsifies is not zero.
 """
 
 import contextlib
@@ -58,7 +59,11 @@ class FeatureSet(NamedTuple):
     rollback: bool = False
 
     def __str__(self):
-        return " ".join(f"{name}={value!r}" for name, value in self._asdict().items() if value != self._field_defaults[name])
+        return " ".join(
+            f"{name}={value!r}"
+            for name, value in self._asdict().items()
+            if value != self._field_defaults[name]
+        )
 
     @property
     def is_asynchronous(self):
@@ -71,17 +76,28 @@ class FeatureSet(NamedTuple):
 
     @property
     def oracle(self):
-        """Only the features that define the result: one process, unless ranks take steps of their own."""
+        """Only the features that define the result: one process, unless ranks take steps of their
+        own.
+        """
         optimizer = "SGD" if self.optimizer == "DGC" else self.optimizer
-        plain = FeatureSet(optimizer=optimizer, accumulation=self.accumulation, clips=self.clips, ema=self.ema)
+        plain = FeatureSet(
+            optimizer=optimizer, accumulation=self.accumulation, clips=self.clips, ema=self.ema
+        )
         if self.sync or self.is_asynchronous:  # a checkpoint ends a round, and flushes a pipeline
             plain = plain._replace(checkpoints=self.checkpoints and "saved")
         if self.is_asynchronous:
             schedule = self.pipeline.split()[0]
-            plain = plain._replace(pipeline=schedule, async_microbatches=self.async_microbatches, rollback=self.rollback)
-        if self.sync and "ranks" in self.pipeline:  # each of two hosts has one pipeline, which counts as one rank
+            plain = plain._replace(
+                pipeline=schedule,
+                async_microbatches=self.async_microbatches,
+                rollback=self.rollback,
+            )
+        # Each of two hosts has one pipeline, which counts as one rank.
+        if self.sync and "ranks" in self.pipeline:
             return plain._replace(ranks=2, launcher="mpi", sync=self.sync)
-        return plain._replace(ranks=self.ranks, launcher="mpi", sync=self.sync) if self.sync else plain
+        return (
+            plain._replace(ranks=self.ranks, launcher="mpi", sync=self.sync) if self.sync else plain
+        )
 
     @property
     def conflicts(self):
@@ -120,7 +136,9 @@ class FeatureSet(NamedTuple):
 
     @property
     def tolerance(self):
-        """Of each weight's change, relative to its norm: a few times the rounding error of the coarsest number format."""
+        """Of each weight's change, relative to its norm: a few times the rounding error of the
+        coarsest number format.
+        """
         rounding = {"fp16": 2e-3, "bf16": 2e-2, "int8": 4e-2}.get(self.compression, 2e-4)
         return rounding + (1e-2 if self.precision == "float16" else 0)
 
@@ -130,11 +148,25 @@ CHOICES = {
     "elastic": [True],
     "xla": [True],
     "eager": [True],
-    "sharding": ["optimizer", "weights", "optimizer", "weights", "optimizer within hosts", "weights within hosts"],
+    "sharding": [
+        "optimizer",
+        "weights",
+        "optimizer",
+        "weights",
+        "optimizer within hosts",
+        "weights within hosts",
+    ],
     "compression": ["fp16", "bf16", "int8", "powersgd"],
     "algorithm": ["engine", "binary_blocks"],
     "sync": list(SYNCS),
-    "pipeline": ["gpipe", "spectrain", "1f1b over ranks", "spectrain over ranks", "stash", "stash over ranks"],
+    "pipeline": [
+        "gpipe",
+        "spectrain",
+        "1f1b over ranks",
+        "spectrain over ranks",
+        "stash",
+        "stash over ranks",
+    ],
     "optimizer": ["DGC", "DGC", "LARS", "KFAC"],
     "accumulation": ["wrapper", "argument"],
     "clips": [True],
@@ -145,7 +177,14 @@ CHOICES = {
     "checkpoints": ["resumed"],
     "rollback": [True],
 }
-ODDS = {"eager": 0.3, "sharding": 3, "compression": 2, "pipeline": 1.5, "xla": 1.5, "accumulation": 1.5}
+ODDS = {
+    "eager": 0.3,
+    "sharding": 3,
+    "compression": 2,
+    "pipeline": 1.5,
+    "xla": 1.5,
+    "accumulation": 1.5,
+}
 
 
 def draw(rng):
@@ -153,18 +192,31 @@ def draw(rng):
     odds = np.array([ODDS.get(name, 1.0) for name in CHOICES])
     names = rng.choice(list(CHOICES), rng.integers(2, 6), replace=False, p=odds / odds.sum())
     drawn = FeatureSet(**{name: CHOICES[name][rng.integers(len(CHOICES[name]))] for name in names})
-    launcher = ["mpi", "mpi", "tensorflow", "horovod"][rng.integers(3 if drawn.algorithm == "binary_blocks" else 4)]
+    launcher = ["mpi", "mpi", "tensorflow", "horovod"][
+        rng.integers(3 if drawn.algorithm == "binary_blocks" else 4)
+    ]
     replicates_stages = "ranks" in drawn.pipeline and (
         drawn.sync or drawn.sharding or drawn.compression or drawn.optimizer == "DGC"
     )
-    ranks = 4 if replicates_stages or "hosts" in drawn.sharding or drawn.sync == "hosts" else 3 if drawn.loses_a_rank else 2
-    if drawn.optimizer in ("DGC", "KFAC"):  # DGC clips each rank's gradient, and neither has these arguments of Keras
-        drawn = drawn._replace(clips=False, ema=False, accumulation=drawn.accumulation and "wrapper")
+    ranks = (
+        4
+        if replicates_stages or "hosts" in drawn.sharding or drawn.sync == "hosts"
+        else 3
+        if drawn.loses_a_rank
+        else 2
+    )
+    # DGC clips each rank's gradient, and neither has these arguments of Keras.
+    if drawn.optimizer in ("DGC", "KFAC"):
+        drawn = drawn._replace(
+            clips=False, ema=False, accumulation=drawn.accumulation and "wrapper"
+        )
     return drawn._replace(
         ranks=ranks,
         launcher="tensorflow" if drawn.elastic else launcher,
         # Several pipelines would each split their own shard, unlike the oracle.
-        async_microbatches=3 if drawn.is_asynchronous and "ranks" in drawn.pipeline and ranks == 2 else 1,
+        async_microbatches=3
+        if drawn.is_asynchronous and "ranks" in drawn.pipeline and ranks == 2
+        else 1,
         devices=1 if drawn.pipeline else drawn.devices,
         xla=drawn.xla and not drawn.eager,
     )
@@ -176,7 +228,9 @@ class Custom(keras.Sequential):
         with tf.GradientTape() as tape:
             loss = tf.reduce_mean((self(x, training=True) - y) ** 2)
             scaled = self.optimizer.scale_loss(loss)
-        self.optimizer.apply_gradients(zip(tape.gradient(scaled, self.trainable_weights), self.trainable_weights, strict=True))
+        self.optimizer.apply_gradients(
+            zip(tape.gradient(scaled, self.trainable_weights), self.trainable_weights, strict=True)
+        )
         return {"loss": loss}
 
 
@@ -224,43 +278,79 @@ def optimizer_of(features):
         "SGD": lambda: keras.optimizers.SGD(0.01, 0.9),
         "DGC": lambda: optimizers.DGC(0.01, 0.9, sparsity=0.8, rampup=(), momentum_masking=False),
         "LARS": lambda: optimizers.LARS(0.01, trust_coefficient=0.1, **given),
-        "KFAC": lambda: optimizers.KFAC(0.003, damping=0.3, factor_update_steps=1, inverse_update_steps=2),
+        "KFAC": lambda: optimizers.KFAC(
+            0.003, damping=0.3, factor_update_steps=1, inverse_update_steps=2
+        ),
     }[features.optimizer]()
     if features.accumulation == "wrapper":
         optimizer = optimizers.GradientAccumulation(optimizer, 2)
-    return LossScaleOptimizer(optimizer, initial_scale=16.0, dynamic_growth_steps=3) if features.precision else optimizer
+    return (
+        LossScaleOptimizer(optimizer, initial_scale=16.0, dynamic_growth_steps=3)
+        if features.precision
+        else optimizer
+    )
 
 
 def model_of(features):
     """The compiled model, and its initial weights."""
     dtype = "mixed_float16" if features.precision == "float16" else None
-    layers = [dense(64, 1, use_bias=False, dtype=dtype), dense(96, 2, activation="tanh", dtype=dtype), dense(2, 3)]
-    model = (Custom if features.custom_step else keras.Sequential)([keras.Input((INPUTS,)), *layers])
+    layers = [
+        dense(64, 1, use_bias=False, dtype=dtype),
+        dense(96, 2, activation="tanh", dtype=dtype),
+        dense(2, 3),
+    ]
+    model = (Custom if features.custom_step else keras.Sequential)(
+        [keras.Input((INPUTS,)), *layers]
+    )
     initial = model.get_weights()
     if features.pipeline:
         schedule = features.pipeline.split()[0]
-        given = {"async_microbatches": features.async_microbatches} if features.is_asynchronous else {}
-        model = PipelineModel(model, None, schedule, 2 if schedule == "1f1b" else 1, [1, 2], **given)
-    how = {"jit_compile": features.xla, "run_eagerly": features.eager, "steps_per_execution": features.steps_per_execution}
+        given = (
+            {"async_microbatches": features.async_microbatches} if features.is_asynchronous else {}
+        )
+        model = PipelineModel(
+            model, None, schedule, 2 if schedule == "1f1b" else 1, [1, 2], **given
+        )
+    how = {
+        "jit_compile": features.xla,
+        "run_eagerly": features.eager,
+        "steps_per_execution": features.steps_per_execution,
+    }
     model.compile(optimizer_of(features), "mse", **how)
     return model, initial
 
 
 def train(features, folder):
     """How each weight has changed. The last batch of an epoch does not divide evenly."""
-    codes = np.random.default_rng(this_rank() if features.sync == "proximal" else 0).normal(size=(SAMPLES, 2))
+    codes = np.random.default_rng(this_rank() if features.sync == "proximal" else 0).normal(
+        size=(SAMPLES, 2)
+    )
     x = codes @ np.random.default_rng(9).normal(size=(2, INPUTS)) * (np.arange(INPUTS) % 8 == 0)
     strategy = strategy_of(features)
     for is_interrupted in [True, False] if features.checkpoints == "resumed" else [False]:
-        given = [callbacks.CheckpointAndResume(folder, every_steps=2)] if features.checkpoints else []
+        given = (
+            [callbacks.CheckpointAndResume(folder, every_steps=2)] if features.checkpoints else []
+        )
         given += [callbacks.RollbackOnDivergence(every_steps=2)] if features.rollback else []
         given += [before_batch(1, 2, interrupt)] if is_interrupted else []
         if features.loses_a_rank:
-            given.append(before_batch(0, 1, lambda: this_rank() == 1 and os.kill(os.getpid(), signal.SIGKILL)))
+            given.append(
+                before_batch(
+                    0, 1, lambda: this_rank() == 1 and os.kill(os.getpid(), signal.SIGKILL)
+                )
+            )
         with strategy.scope():
             model, initial = model_of(features)
         with pytest.raises(Interrupted) if is_interrupted else contextlib.nullcontext():
-            model.fit(x.astype("float32"), np.sin(codes).astype("float32"), BATCH, EPOCHS, 0, given, shuffle=False)
+            model.fit(
+                x.astype("float32"),
+                np.sin(codes).astype("float32"),
+                BATCH,
+                EPOCHS,
+                0,
+                given,
+                shuffle=False,
+            )
     assert features.checkpoints != "resumed" or model.history.epoch == [1]
     trained = model.model if features.pipeline else model
     return [after - before for after, before in zip(trained.get_weights(), initial, strict=True)]

@@ -23,10 +23,14 @@ def deduplicated(table, tokens):
 
 USES = {
     "shared": lambda table, tokens: table(positions(tokens)),
-    "relative": lambda table, tokens: tf.reduce_mean(table(tf.abs(positions(tokens)[:, None] - positions(tokens))), 1),
+    "relative": lambda table, tokens: tf.reduce_mean(
+        table(tf.abs(positions(tokens)[:, None] - positions(tokens))), 1
+    ),
     "gathered": lambda table, tokens: tf.gather(table.embeddings, [[0, 1, 1, 3]]),
     "per_sample": lambda table, tokens: table(tokens),
-    "tiled": lambda table, tokens: table(tf.tile(positions(tokens)[None], [tf.shape(tokens)[0], 1])),
+    "tiled": lambda table, tokens: table(
+        tf.tile(positions(tokens)[None], [tf.shape(tokens)[0], 1])
+    ),
     "both": lambda table, tokens: table(tokens) + 2 * table(positions(tokens) // 2),
     "deduplicated": deduplicated,
     "nested": tf.function(lambda table, tokens: table(positions(tokens) // 2)),
@@ -64,7 +68,13 @@ def build(uses=COMMON, cls=keras.Model):
 
 
 def state(model, optimizer):
-    return [variable.numpy() for variable in (*model.weights, *getattr(optimizer, "inner_optimizer", optimizer).variables)]
+    return [
+        variable.numpy()
+        for variable in (
+            *model.weights,
+            *getattr(optimizer, "inner_optimizer", optimizer).variables,
+        )
+    ]
 
 
 def batches(inputs=TOKENS):
@@ -102,7 +112,11 @@ def eager():
 
 
 def dynamic_length():
-    data = batches().enumerate().map(lambda step, batch: tuple(part[:, : LENGTH - step] for part in batch))
+    data = (
+        batches()
+        .enumerate()
+        .map(lambda step, batch: tuple(part[:, : LENGTH - step] for part in batch))
+    )
     return fit(build(("relative", "tiled", "both")), clipped_sgd(), data)
 
 
@@ -125,7 +139,9 @@ def custom_loop():
     def step(tokens, targets):
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.square(model(tokens) - targets))
-        optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights))
+        optimizer.apply_gradients(
+            zip(tape.gradient(loss, model.trainable_weights), model.trainable_weights)
+        )
 
     train = tf.function(lambda batch: strategy.run(step, batch))
     for batch in strategy.experimental_distribute_dataset(batches()):
@@ -137,9 +153,17 @@ def vision_transformer():
     """Without a layer class of its own."""
     images = keras.Input((4, 4, 1))
     patches = layers.Reshape((LENGTH, WIDTH))(layers.Conv2D(WIDTH, 2, 2)(images))
-    encoded = patches + layers.Embedding(LENGTH, WIDTH)(layers.Lambda(lambda x: positions(x)[None], (LENGTH,))(patches))
-    model = keras.Model(images, encoded + layers.MultiHeadAttention(1, 2, use_bias=False)(encoded, encoded))
-    return fit(model, "adam", batches(np.random.default_rng(1).normal(size=(11, 4, 4, 1)).astype("float32")))
+    encoded = patches + layers.Embedding(LENGTH, WIDTH)(
+        layers.Lambda(lambda x: positions(x)[None], (LENGTH,))(patches)
+    )
+    model = keras.Model(
+        images, encoded + layers.MultiHeadAttention(1, 2, use_bias=False)(encoded, encoded)
+    )
+    return fit(
+        model,
+        "adam",
+        batches(np.random.default_rng(1).normal(size=(11, 4, 4, 1)).astype("float32")),
+    )
 
 
 def run(*names):

@@ -22,13 +22,23 @@ with open(result, "wb") as file:
 
 
 def in_plain_keras(function, *arguments):
-    """What a module-level function returns for some strings; computed once for all ranks and layouts."""
+    """What a module-level function returns for some strings; computed once for all ranks and
+    layouts.
+    """
     path = function.__code__.co_filename
 
     def compute():
         environ = {name: value for name, value in os.environ.items() if name != "TF_CONFIG"}
         with tempfile.NamedTemporaryFile() as result:
-            command = [sys.executable, "-c", _PROGRAM, path, function.__name__, result.name, *arguments]
+            command = [
+                sys.executable,
+                "-c",
+                _PROGRAM,
+                path,
+                function.__name__,
+                result.name,
+                *arguments,
+            ]
             subprocess.run(command, check=True, env=environ)
             return pickle.load(result)
 
@@ -36,7 +46,9 @@ def in_plain_keras(function, *arguments):
 
 
 def assert_matches_plain_keras(run, *names, **options):
-    """Compares the lists of arrays that `run` returns by name, each relative to its largest element."""
+    """Compares the lists of arrays that `run` returns by name, each relative to its largest
+    element.
+    """
     expected = in_plain_keras(run, *names)
     with tfdist.HierarchicalStrategy(**options).scope():
         actual = run(*names)

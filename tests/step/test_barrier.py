@@ -1,4 +1,6 @@
-"""On devices, a batch that divides evenly is computed while the step's barrier waits for other ranks."""
+"""On devices, a batch that divides evenly is computed while the step's barrier waits for other
+ranks.
+"""
 
 import os
 import time
@@ -23,7 +25,9 @@ Dataset = tf.data.Dataset
 
 
 def train_holding_the_first_barrier(strategy, **options):
-    """The barrier ends only once the replica has tracked its loss, for which it needs its share of the global batch."""
+    """The barrier ends only once the replica has tracked its loss, for which it needs its share of
+    the global batch.
+    """
     barrier, is_held = strategy._coordinator.barrier, [True]
     fit = keras.callbacks.Callback()
 
@@ -36,7 +40,9 @@ def train_holding_the_first_barrier(strategy, **options):
         return barrier(purpose, *values)
 
     with mock.patch.object(strategy._coordinator, "barrier", hold):
-        trained = train_ours(strategy, mlp, some_data(19), fit={"batch_size": 8, "callbacks": [fit]}, **options)
+        trained = train_ours(
+            strategy, mlp, some_data(19), fit={"batch_size": 8, "callbacks": [fit]}, **options
+        )
     assert not is_held
     return trained
 
@@ -46,10 +52,18 @@ def train_holding_the_first_barrier(strategy, **options):
 def test_a_replica_computes_during_the_barrier():
     os.environ[COLLECTIVES] = "device"
     tf.config.threading.set_inter_op_parallelism_threads(4)
-    strategy, options = tfdist.HierarchicalStrategy(), {"optimizer": lambda: "sgd", "loss": lambda: "mse"}
+    strategy, options = (
+        tfdist.HierarchicalStrategy(),
+        {"optimizer": lambda: "sgd", "loss": lambda: "mse"},
+    )
     expected = train_plain(mlp, some_data(19), fit={"batch_size": 8}, **options)
     for jit_compile in (lambda: False, lambda: True):
-        assert_same_training([train_holding_the_first_barrier(strategy, jit_compile=jit_compile, **options), expected])
+        assert_same_training(
+            [
+                train_holding_the_first_barrier(strategy, jit_compile=jit_compile, **options),
+                expected,
+            ]
+        )
     with strategy.scope():  # the even second batch is read before the uneven first one is predicted
         model = mlp()
         model.compile(steps_per_execution=2)
@@ -62,8 +76,18 @@ def test_a_replica_computes_during_the_barrier():
         (lambda: Dataset.range(11).batch(4), "auto", [True, True, False]),
         (lambda: Dataset.range(11).map(tf.square).batch(4), "auto", [True, True, False]),
         (lambda: Dataset.range(8).batch(3), "auto", [False, False, True]),
-        (lambda: Dataset.zip((Dataset.range(8).batch(4), Dataset.range(5).batch(3))), "auto", [False, True]),
-        (lambda: Dataset.zip((Dataset.range(8).map(tf.square).batch(4), Dataset.range(5).batch(3))), "auto", [False, True]),
+        (
+            lambda: Dataset.zip((Dataset.range(8).batch(4), Dataset.range(5).batch(3))),
+            "auto",
+            [False, True],
+        ),
+        (
+            lambda: Dataset.zip(
+                (Dataset.range(8).map(tf.square).batch(4), Dataset.range(5).batch(3))
+            ),
+            "auto",
+            [False, True],
+        ),
         (lambda: Dataset.range(8).batch(4), "off", [False, False]),  # the ranks' batches may differ
     ],
 )

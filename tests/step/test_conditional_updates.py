@@ -17,7 +17,10 @@ class Sometimes(keras.Sequential):
     def __init__(self, is_due):
         super().__init__([keras.Input((4,)), dense(2, 1)])
         steps = tf.Variable(0, trainable=False)
-        sums = [tf.Variable(tf.zeros(weight.shape), trainable=False) for weight in self.trainable_weights]
+        sums = [
+            tf.Variable(tf.zeros(weight.shape), trainable=False)
+            for weight in self.trainable_weights
+        ]
         self.parts = lambda: (is_due, steps, sums)
 
     def train_step(self, data):
@@ -28,12 +31,19 @@ class Sometimes(keras.Sequential):
             total.assign_add(gradient)
 
         def update():
-            self.optimizer.apply_gradients(zip([total.read_value() for total in sums], self.trainable_weights, strict=True))
+            self.optimizer.apply_gradients(
+                zip([total.read_value() for total in sums], self.trainable_weights, strict=True)
+            )
             for total in sums:
                 total.assign(tf.zeros_like(total))
             return 1.0
 
-        state = {"step": steps.assign_add(1), "loss": loss, "samples": tf.shape(data[0])[0], "gradient": gradient}
+        state = {
+            "step": steps.assign_add(1),
+            "loss": loss,
+            "samples": tf.shape(data[0])[0],
+            "gradient": gradient,
+        }
         return {"cost": loss, "updated": tf.cond(is_due(**state), update, lambda: 0.0)}
 
 
@@ -66,5 +76,8 @@ def test_with_one_device_in_each_process():
 
 @on_ranks(Layout(1, 2))
 def test_with_several_the_error_names_the_remedy():
-    with tfdist.HierarchicalStrategy().scope(), pytest.raises(UnsupportedStepError, match="GradientAccumulation"):
+    with (
+        tfdist.HierarchicalStrategy().scope(),
+        pytest.raises(UnsupportedStepError, match="GradientAccumulation"),
+    ):
         train(every_other)

@@ -1,4 +1,6 @@
-"""Custom training loops, as TensorFlow's guides write them: the weights are those of one process."""
+"""Custom training loops, as TensorFlow's guides write them: the weights are those of one
+process.
+"""
 
 import keras
 import numpy as np
@@ -57,7 +59,10 @@ def in_python(strategy, dataset, step):
 
 
 def by_a_function_for_each_replica(strategy, dataset, step):
-    """TensorFlow traces it at the first batch, and again for the last one; a metric counts in it."""
+    """TensorFlow traces it at the first batch, and again for the last one.
+
+    A metric counts in it.
+    """
     mean = keras.metrics.Mean()
 
     @tf.function
@@ -67,22 +72,35 @@ def by_a_function_for_each_replica(strategy, dataset, step):
             mean.update_state(x)
         return loss
 
-    total = sum(strategy.reduce("SUM", strategy.run(counted, batch), axis=None) for batch in dataset)
+    total = sum(
+        strategy.reduce("SUM", strategy.run(counted, batch), axis=None) for batch in dataset
+    )
     return total + mean.result()
 
 
 def trained(loop):
-    """The loss of two epochs, and the weights after them; the second is traced with an optimizer that is built."""
+    """The loss of two epochs, and the weights after them.
+
+    The second is traced with an optimizer that is built.
+    """
     strategy = tf.distribute.get_strategy()
     keras.utils.set_random_seed(0)
     model = keras.Sequential([keras.Input((5,)), keras.layers.Dense(1)])
     optimizer = keras.optimizers.SGD(0.1)
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH))
+    dataset = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH)
+    )
 
     def step(x, y):
         with tf.GradientTape() as tape:
             loss = tf.nn.compute_average_loss((model(x) - y)[:, 0] ** 2, global_batch_size=BATCH)
-        optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_variables), model.trainable_variables, strict=True))
+        optimizer.apply_gradients(
+            zip(
+                tape.gradient(loss, model.trainable_variables),
+                model.trainable_variables,
+                strict=True,
+            )
+        )
         return loss
 
     losses = [float(loop(strategy, dataset, step)) for _ in range(2)]
@@ -91,7 +109,13 @@ def trained(loop):
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_loops():
-    for loop in (over_a_captured_dataset, over_an_argument, over_an_iterator, in_python, by_a_function_for_each_replica):
+    for loop in (
+        over_a_captured_dataset,
+        over_an_argument,
+        over_an_iterator,
+        in_python,
+        by_a_function_for_each_replica,
+    ):
         expected = once(("loops", loop.__name__), lambda loop=loop: trained(loop))
         with tfdist.HierarchicalStrategy().scope():
             found = trained(loop)
@@ -101,12 +125,20 @@ def test_loops():
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_what_scripts_do_around_their_steps():
-    """A model without an input's shape, a mean that is counted between steps, files of rank 0 alone."""
+    """A model without an input's shape, a mean that is counted between steps, files of rank 0
+    alone.
+    """
     strategy = tfdist.HierarchicalStrategy()
     dataset, counted = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH), []
     with strategy.scope():
-        model, optimizer = keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")]), keras.optimizers.SGD(0.0)
-        mean, checkpoint = keras.metrics.Mean(), tf.train.Checkpoint(model=model, optimizer=optimizer)
+        model, optimizer = (
+            keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")]),
+            keras.optimizers.SGD(0.0),
+        )
+        mean, checkpoint = (
+            keras.metrics.Mean(),
+            tf.train.Checkpoint(model=model, optimizer=optimizer),
+        )
     strategy.broadcast(model, optimizer)
 
     @tf.function
@@ -115,7 +147,13 @@ def test_what_scripts_do_around_their_steps():
             with tf.GradientTape() as tape:
                 # Of two views of each sample, there are twice as many values.
                 loss = tf.nn.compute_average_loss(tf.repeat((model(x) - y)[:, 0] ** 2, 2))
-            optimizer.apply_gradients(zip(tape.gradient(loss, model.trainable_variables), model.trainable_variables, strict=True))
+            optimizer.apply_gradients(
+                zip(
+                    tape.gradient(loss, model.trainable_variables),
+                    model.trainable_variables,
+                    strict=True,
+                )
+            )
             return loss
 
         return strategy.reduce("SUM", strategy.run(replica, batch), axis=None)

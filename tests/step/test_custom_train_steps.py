@@ -37,7 +37,9 @@ class VariationalAutoencoder(keras.Model):
         with tf.GradientTape() as tape:
             mean, variance = self.encoder(data)
             distance = tf.reduce_mean(tf.reduce_sum((data - self.decoder(mean)) ** 2, 1))
-            divergence = tf.reduce_mean(tf.reduce_sum(-0.5 * (1 + variance - mean**2 - tf.exp(variance)), 1))
+            divergence = tf.reduce_mean(
+                tf.reduce_sum(-0.5 * (1 + variance - mean**2 - tf.exp(variance)), 1)
+            )
             loss = distance + divergence
         apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
         self.total.update_state(loss)
@@ -46,14 +48,19 @@ class VariationalAutoencoder(keras.Model):
 
 
 class Adversaries(keras.Model):
-    """Two models with an optimizer each, trained in turns; only the critic waits for a second batch."""
+    """Two models with an optimizer each, trained in turns; only the critic waits for a second
+    batch.
+    """
 
     def __init__(self):
         super().__init__()
         self.critic = keras.Sequential([keras.Input((6,)), Dense(4, "relu"), Dense(1)])
         self.forger = keras.Sequential([keras.Input((3,)), Dense(6, "sigmoid")])
         self.losses_seen = [keras.metrics.Mean(name="critic"), keras.metrics.Mean(name="forger")]
-        self.optimizers = [GradientAccumulation(keras.optimizers.SGD(0.1), 2), keras.optimizers.Adam(0.01)]
+        self.optimizers = [
+            GradientAccumulation(keras.optimizers.SGD(0.1), 2),
+            keras.optimizers.Adam(0.01),
+        ]
 
     @property
     def metrics(self):
@@ -65,7 +72,9 @@ class Adversaries(keras.Model):
 
     def judge(self, label, samples):
         return tf.reduce_mean(
-            tf.nn.sigmoid_cross_entropy_with_logits(tf.fill((tf.shape(samples)[0], 1), label), self.critic(samples))
+            tf.nn.sigmoid_cross_entropy_with_logits(
+                tf.fill((tf.shape(samples)[0], 1), label), self.critic(samples)
+            )
         )
 
     def train_step(self, data):
@@ -112,7 +121,10 @@ class Eager(Decorated):
 
 
 class UnreducedLosses(keras.Model):
-    """Losses of several numbers, of which TensorFlow differentiates the sum; each has its own layer and tape."""
+    """Losses of several numbers, of which TensorFlow differentiates the sum.
+
+    Each has its own layer and tape.
+    """
 
     def __init__(self):
         super().__init__()
@@ -126,13 +138,18 @@ class UnreducedLosses(keras.Model):
         for layer, losses_of in (
             (self.of_samples, lambda errors: tf.reduce_mean(errors, 1)),
             # What Keras's functions return for images, or the positions of a text.
-            (self.of_pixels, lambda errors: 0.2 * tf.reduce_mean(tf.reshape(errors, (-1, 2, 3)), 2)),
+            (
+                self.of_pixels,
+                lambda errors: 0.2 * tf.reduce_mean(tf.reshape(errors, (-1, 2, 3)), 2),
+            ),
             # One number for each of 6 columns, a mean over samples.
             (self.of_tasks, lambda errors: tf.reduce_mean(errors, 0)),
         ):
             with tf.GradientTape() as tape:
                 losses = 0.1 * losses_of((layer(data) - data) ** 2)
-            pairs += zip(tape.gradient(losses, layer.trainable_weights), layer.trainable_weights, strict=True)
+            pairs += zip(
+                tape.gradient(losses, layer.trainable_weights), layer.trainable_weights, strict=True
+            )
         self.optimizer.apply_gradients(pairs)
         return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
 
@@ -150,14 +167,18 @@ class CustomLoss(keras.Model):
 
 
 class ForReplicas(CustomLoss):
-    """Its loss is divided for gradients that are summed, as in TensorFlow's guides: exact where replicas have as many samples."""
+    """Its loss is divided for gradients that are summed, as in TensorFlow's guides: exact where
+    replicas have as many samples.
+    """
 
     samples = 24
 
     def train_step(self, data):
         with tf.GradientTape() as tape:
             per_sample = tf.reduce_mean((self(data) - data) ** 2, 1)
-            loss = tf.reduce_mean(per_sample) * (1.0 / tf.distribute.get_strategy().num_replicas_in_sync)
+            loss = tf.reduce_mean(per_sample) * (
+                1.0 / tf.distribute.get_strategy().num_replicas_in_sync
+            )
             loss += tf.nn.compute_average_loss(per_sample, global_batch_size=BATCH)
         apply_gradients(self.optimizer, tape, loss, self.trainable_weights)
         return {"batches": tf.ones([])}  # Keras 3.15 fails on a step without logs
@@ -182,7 +203,8 @@ def trained(make):
 def test_a_step_written_for_one_process():
     for make in MODELS:
         expected = once(("own train steps", make.__name__), lambda make=make: trained(make))
-        keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
+        # Only one rank has computed the reference, so layer names would differ.
+        keras.backend.clear_session()
         with tfdist.HierarchicalStrategy().scope():
             found = trained(make)
         assert len(found) == len(expected)

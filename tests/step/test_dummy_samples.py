@@ -16,7 +16,9 @@ def test_fit_evaluate_predict_and_a_custom_step():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_data_composite_inputs_and_eager_steps():
-    assert_matches_plain_keras(dummy_programs.run, "per_rank", "per_rank_pairs", "composite", "eager")
+    assert_matches_plain_keras(
+        dummy_programs.run, "per_rank", "per_rank_pairs", "composite", "eager"
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -24,6 +26,8 @@ def test_a_pipeline_stage_gets_no_empty_microbatch():
     expected = in_plain_keras(dummy_programs.run, "stages")["stages"]
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         keras.utils.set_random_seed(0)
-        actual = dummy_programs.stages(lambda model: tfdist.pipeline.PipelineModel(model, ["CPU:0", "CPU:0"], "gpipe", 1))
+        actual = dummy_programs.stages(
+            lambda model: tfdist.pipeline.PipelineModel(model, ["CPU:0", "CPU:0"], "gpipe", 1)
+        )
     for array, reference in zip(actual, expected, strict=True):
         np.testing.assert_allclose(array, reference, rtol=1e-4)

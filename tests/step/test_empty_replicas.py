@@ -1,4 +1,6 @@
-"""A last batch of one sample leaves a replica without any: some of oneDNN's kernels, the default on Intel's CPUs, fail on that."""
+"""A last batch of one sample leaves a replica without any: some of oneDNN's kernels, the default on
+Intel's CPUs, fail on that.
+"""
 
 from unittest import mock
 
@@ -19,9 +21,13 @@ def train(strategy, **compiled):
         volumes = keras.Input((2, 16, 16, 1))
         images = layers.Reshape((8, 8, 2))(layers.MaxPooling3D()(layers.Conv3D(2, 1)(volumes)))
         pooled = layers.MaxPooling2D()(layers.Conv2D(3, 3, activation="relu")(images))
-        both = layers.Conv2DTranspose(2, 2)(pooled + layers.SeparableConv2D(3, 3, strides=2)(images))
+        both = layers.Conv2DTranspose(2, 2)(
+            pooled + layers.SeparableConv2D(3, 3, strides=2)(images)
+        )
         series = layers.Reshape((4, 2))(layers.AveragePooling2D(2)(both))
-        model = keras.Model(volumes, layers.Flatten()(layers.MaxPooling1D()(layers.Conv1D(1, 3)(series))))
+        model = keras.Model(
+            volumes, layers.Flatten()(layers.MaxPooling1D()(layers.Conv1D(1, 3)(series)))
+        )
         model.compile(keras.optimizers.SGD(0.1), "mse", **compiled)
     x = np.random.default_rng(0).normal(size=(5, 2, 16, 16, 1))
     model.fit(x, np.ones((5, 1)), batch_size=4, shuffle=False, verbose=0)
@@ -31,9 +37,12 @@ def train(strategy, **compiled):
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_convolutions_and_pooling_give_the_weights_of_one_process():
     expected = once("empty replicas", lambda: train(tf.distribute.get_strategy()))
-    keras.backend.clear_session()  # only one rank has computed the reference, so layer names would differ
+    # Only one rank has computed the reference, so layer names would differ.
+    keras.backend.clear_session()
     for compiled in ({}, {"run_eagerly": True}):
-        for found, other in zip(train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True):
+        for found, other in zip(
+            train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True
+        ):
             np.testing.assert_allclose(found, other, atol=1e-5)
 
 
@@ -43,7 +52,10 @@ def test_only_what_may_be_empty_is_padded():
         def call(self, x):
             if tensorflow_settings.in_replica():
                 note(
-                    *map(tensorflow_settings._may_be_empty, (2 * x, tf.boolean_mask(x, x[:, 0] > 0), 2 * x[: tf.shape(x)[0] // 2]))
+                    *map(
+                        tensorflow_settings._may_be_empty,
+                        (2 * x, tf.boolean_mask(x, x[:, 0] > 0), 2 * x[: tf.shape(x)[0] // 2]),
+                    )
                 )
             return x
 
@@ -54,4 +66,7 @@ def test_only_what_may_be_empty_is_padded():
     note.reset_mock()
     model.fit(np.ones((1, 2)), np.ones((1, 1)), batch_size=2, verbose=0)
     is_static = keras.__version__ >= "3.16"  # older versions read the batch within the graph
-    assert {call.args for call in note.call_args_list} == {(not is_static, True, True), (True, True, True)}
+    assert {call.args for call in note.call_args_list} == {
+        (not is_static, True, True),
+        (True, True, True),
+    }

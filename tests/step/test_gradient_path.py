@@ -17,14 +17,22 @@ PACKAGE = pathlib.Path(tfdist.__file__).parent
 
 def modules_of(stack):
     paths = [pathlib.Path(each.filename) for each in stack]
-    return [".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts) for path in paths if PACKAGE in path.parents]
+    return [
+        ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+        for path in paths
+        if PACKAGE in path.parents
+    ]
 
 
 def layer_of(module):
     setup = configparser.ConfigParser()
     setup.read(ROOT / "setup.cfg")
     layers = setup["importlinter:contract:one-way"]["layers"].strip().splitlines()
-    return next(index for index, layer in enumerate(layers) if ".".join(module.split(".")[:2]) in layer.split(" | "))
+    return next(
+        index
+        for index, layer in enumerate(layers)
+        if ".".join(module.split(".")[:2]) in layer.split(" | ")
+    )
 
 
 @on_ranks(Layout(2, launcher="mpi"))
@@ -44,7 +52,12 @@ def test_a_gradient_passes_six_files_and_never_goes_up():
                 for thread, each in sys._current_frames().items()
                 if thread != threading.get_ident()
             ]
-            hooks = [name for names in waiting for name in names if name.startswith("tfdist.integration.optimizers")]
+            hooks = [
+                name
+                for names in waiting
+                for name in names
+                if name.startswith("tfdist.integration.optimizers")
+            ]
             paths.add(tuple(dict.fromkeys(hooks + modules_of(stack[entry - 1 :]))))
 
     for width in (4, 400):  # one small message, and a bucket
@@ -56,7 +69,10 @@ def test_a_gradient_passes_six_files_and_never_goes_up():
         finally:
             sys.setprofile(None)
 
-    assert {path[-1] for path in paths} >= {"tfdist.comm.backends.p2p.backend", "tfdist.comm.reducers.packing"}
+    assert {path[-1] for path in paths} >= {
+        "tfdist.comm.backends.p2p.backend",
+        "tfdist.comm.reducers.packing",
+    }
     for path in paths:
         layers = list(map(layer_of, path))
         assert len(path) <= 6, path

@@ -1,4 +1,5 @@
-"""Random sets of features: each trains as its oracle does, or is refused with a reason from the compatibility table.
+"""Random sets of features: each trains as its oracle does, or is refused with a reason from the
+compatibility table.
 
 `make soak-features` draws 200. TFDIST_TEST_ONLY=3,17 repeats some of them.
 """
@@ -21,10 +22,17 @@ from tests.rank import this_rank
 from tests.step.feature_sets import draw, FeatureSet, train
 from tfdist.errors import IncompatibleFeaturesError
 
-COUNT, SEED = int(os.environ.get("TFDIST_TEST_SETS", "2")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
-ONLY = [int(index) for index in os.environ.get("TFDIST_TEST_ONLY", "").split(",") if index] or range(COUNT)
+COUNT, SEED = (
+    int(os.environ.get("TFDIST_TEST_SETS", "2")),
+    int(os.environ.get("TFDIST_TEST_SEED", "0")),
+)
+ONLY = [
+    int(index) for index in os.environ.get("TFDIST_TEST_ONLY", "").split(",") if index
+] or range(COUNT)
 LIMIT_S = int(os.environ.get("TFDIST_TEST_LIMIT_S", "180"))
-pytestmark = pytest.mark.skipif(keras.__version__ < "3", reason="the program is written for Keras 3")
+pytestmark = pytest.mark.skipif(
+    keras.__version__ < "3", reason="the program is written for Keras 3"
+)
 
 
 def train_all():
@@ -40,15 +48,24 @@ def train_all():
 
 
 def launch(sets, layout, folder):
-    """Yields each set with its ranks' results, or with how they failed; the sets after a failure get a new job."""
+    """Yields each set with its ranks' results, or with how they failed.
+
+    The sets after a failure get a new job.
+    """
     folder, failure = pathlib.Path(tempfile.mkdtemp(dir=folder)), None
     (folder / "sets").write_bytes(pickle.dumps(sets))
     try:
-        run_on_ranks(train_all, layout, LIMIT_S * (len(sets) + 1), {"TFDIST_TEST_FOLDER": str(folder)})
+        run_on_ranks(
+            train_all, layout, LIMIT_S * (len(sets) + 1), {"TFDIST_TEST_FOLDER": str(folder)}
+        )
     except RanksFailed as error:
         failure = error
     for index, features in enumerate(sets):
-        files = [folder / f"{index}.{rank}" for rank in range(layout.processes) if rank not in layout.lost]
+        files = [
+            folder / f"{index}.{rank}"
+            for rank in range(layout.processes)
+            if rank not in layout.lost
+        ]
         results = [pickle.loads(file.read_bytes()) for file in files if file.exists()]
         if len(results) < len(files):
             yield features, failure
@@ -61,17 +78,28 @@ def run(sets, folder):
     """Yields each set with its results. Sets of one layout share a job, unless they are elastic."""
     jobs = collections.defaultdict(list)
     for each in dict.fromkeys(sets):
-        layout = Layout(each.ranks, 2, each.launcher, lost=(1,) if each.loses_a_rank and not each.conflicts else ())
+        layout = Layout(
+            each.ranks,
+            2,
+            each.launcher,
+            lost=(1,) if each.loses_a_rank and not each.conflicts else (),
+        )
         jobs[layout, each.elastic and each].append(each)
     preloaded()  # it would end with the thread that started it
-    parts = [(some[start : start + 16], layout) for (layout, _), some in jobs.items() for start in range(0, len(some), 16)]
+    parts = [
+        (some[start : start + 16], layout)
+        for (layout, _), some in jobs.items()
+        for start in range(0, len(some), 16)
+    ]
     with ThreadPoolExecutor(2) as pool:
         for results in pool.map(lambda part: list(launch(*part, folder)), parts):
             yield from results
 
 
 def has_trained(results):
-    return not isinstance(results, RanksFailed) and not any(isinstance(result, str) for result in results)
+    return not isinstance(results, RanksFailed) and not any(
+        isinstance(result, str) for result in results
+    )
 
 
 def verdict(features, results, expected):
@@ -79,15 +107,24 @@ def verdict(features, results, expected):
     if isinstance(results, RanksFailed):
         return f"failed: {results}"
     if not has_trained(results):
-        is_listed = any(all(conflict.reason in str(result) for result in results) for conflict in features.conflicts)
-        return "refused" if is_listed else f"failed: not refused on all ranks with a reason from the table: {results}"
+        is_listed = any(
+            all(conflict.reason in str(result) for result in results)
+            for conflict in features.conflicts
+        )
+        return (
+            "refused"
+            if is_listed
+            else f"failed: not refused on all ranks with a reason from the table: {results}"
+        )
     if features.conflicts:
         return f"failed: not refused, although {features.conflicts[0].reason}"
     if not has_trained(expected):
         return f"failed: its oracle: {expected}"
     pairs = [pair for result in results for pair in zip(result, expected[0], strict=True)]
     error = np.max([np.linalg.norm(mine - other) / np.linalg.norm(other) for mine, other in pairs])
-    if not all(np.array_equal(*pair) for result in results for pair in zip(result, results[0], strict=True)):
+    if not all(
+        np.array_equal(*pair) for result in results for pair in zip(result, results[0], strict=True)
+    ):
         return f"wrong: the ranks' weights differ, and are {error:.1e} from the oracle's"
     return "equal" if error <= features.tolerance else f"wrong: the relative error is {error:.1e}"
 
@@ -110,7 +147,9 @@ def test_random_sets_of_features(tmp_path):
     assert [index for index, text in verdicts.items() if text not in ("equal", "refused")] == []
 
 
-@pytest.mark.parametrize("features", [FeatureSet(2, "mpi", devices=2, eager=True, steps_per_execution=3)], ids=str)
+@pytest.mark.parametrize(
+    "features", [FeatureSet(2, "mpi", devices=2, eager=True, steps_per_execution=3)], ids=str
+)
 def test_chosen_sets(features, tmp_path):
     results = dict(run([features, features.oracle], tmp_path))
     assert verdict(features, results[features], results[features.oracle]) == "equal"
@@ -118,4 +157,6 @@ def test_chosen_sets(features, tmp_path):
 
 def test_kfac_is_refused_where_its_factors_are_not_shared(tmp_path):
     sets = [FeatureSet(2, "mpi", sync=sync, optimizer="KFAC") for sync in ("stale", "proximal")]
-    assert [verdict(features, results, None) for features, results in run(sets, tmp_path)] == ["refused"] * 2
+    assert [verdict(features, results, None) for features, results in run(sets, tmp_path)] == [
+        "refused"
+    ] * 2

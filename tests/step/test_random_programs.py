@@ -20,7 +20,10 @@ from tests.references import once
 from tests.steps import CHANGES, LOSSES
 from tests.training import dense, init
 
-COUNT, SEED = int(os.environ.get("TFDIST_TEST_PROGRAMS", "7")), int(os.environ.get("TFDIST_TEST_SEED", "0"))
+COUNT, SEED = (
+    int(os.environ.get("TFDIST_TEST_PROGRAMS", "7")),
+    int(os.environ.get("TFDIST_TEST_SEED", "0")),
+)
 FEATURES, STEPS, CLASSES = 5, 4, 3
 WORDS = ["a", "b", "c"]
 MEANS = ["sum_over_batch_size", "sum", *(["mean", "mean_with_sample_weight"] if KERAS_3 else [])]
@@ -32,8 +35,9 @@ class Program(NamedTuple):
     loss: str
     reduction: str
     masks: str
-    """Which words of a sample count: all, those that `Masking` leaves over, or no layer sees sequences at all; or "text",
-    which the model pads to the longest of a batch."""
+    """Which words of a sample count: all, those that `Masking` leaves over, or no layer sees
+    sequences at all; or "text", which the model pads to the longest of a batch.
+    """
     weights: str
     optimizer: str
     clips: str
@@ -50,7 +54,9 @@ class Program(NamedTuple):
 
 PROGRAMS = st.builds(
     Program,
-    loss=st.sampled_from(["squares", "cross entropy", "ignored labels", "mean", "total", "dice", "neighbours"]),
+    loss=st.sampled_from(
+        ["squares", "cross entropy", "ignored labels", "mean", "total", "dice", "neighbours"]
+    ),
     reduction=st.sampled_from(MEANS),
     masks=st.sampled_from(["no words", "no words", "all words", "some words", "text"]),
     weights=st.sampled_from(["none", "of samples", "some are 0", "of classes"]),
@@ -71,10 +77,14 @@ class Custom(keras.Sequential):
         x, y = data[:2]
         with tf.GradientTape() as tape:
             predictions = self(x, training=True)
-            loss = tf.add_n([LOSSES[self.program().step](y, predictions, self.layers[-1]), *self.losses])
+            loss = tf.add_n(
+                [LOSSES[self.program().step](y, predictions, self.layers[-1]), *self.losses]
+            )
         gradients = tape.gradient(loss, self.trainable_weights)
         if self.program().change:
-            gradients = CHANGES[self.program().change]([tf.convert_to_tensor(each) for each in gradients], y)
+            gradients = CHANGES[self.program().change](
+                [tf.convert_to_tensor(each) for each in gradients], y
+            )
         self.optimizer.apply_gradients(zip(gradients, self.trainable_weights, strict=True))
         return self.compute_metrics(x, y, predictions, None) | {"cost": loss}
 
@@ -96,19 +106,28 @@ def optimizer_of(program: Program):
     if program.accumulates:
         kwargs["gradient_accumulation_steps"] = program.accumulates
     # Where gradients are next to nothing, a step would be their sign, which rounding decides.
-    return getattr(keras.optimizers, program.optimizer)(0.01, **kwargs, **({} if program.optimizer == "SGD" else {"epsilon": 1e-2}))
+    return getattr(keras.optimizers, program.optimizer)(
+        0.01, **kwargs, **({} if program.optimizer == "SGD" else {"epsilon": 1e-2})
+    )
 
 
 def model_of(program: Program):
     shape = (FEATURES,) if program.masks == "no words" else (STEPS, FEATURES)
     masking = [keras.layers.Masking()] if program.masks == "some words" else []
     regularizer = "l2" if program.regularizes else None
-    hidden = dense(4, 1, activation="tanh", kernel_regularizer=regularizer, activity_regularizer=regularizer)
+    hidden = dense(
+        4, 1, activation="tanh", kernel_regularizer=regularizer, activity_regularizer=regularizer
+    )
     first = [keras.Input(shape), *masking]
     if program.masks == "text":
         embedding = keras.layers.Embedding(len(WORDS) + 2, FEATURES, embeddings_initializer=init(3))
         vectorization = keras.layers.TextVectorization(vocabulary=WORDS)
-        first = [keras.Input((), dtype="string"), vectorization, embedding, keras.layers.GlobalAveragePooling1D()]
+        first = [
+            keras.Input((), dtype="string"),
+            vectorization,
+            embedding,
+            keras.layers.GlobalAveragePooling1D(),
+        ]
     model = (Custom if program.step else keras.Sequential)([*first, hidden, dense(CLASSES, 2)])
     model.program = lambda: program
     return model
@@ -122,11 +141,16 @@ def is_flat(program: Program) -> bool:
 def data_of(program: Program):
     rng = np.random.default_rng(program.samples)
     shape = (program.samples,) if is_flat(program) else (program.samples, STEPS)
-    x, labels = rng.normal(size=(*shape, FEATURES)).astype("float32"), rng.integers(0, CLASSES, shape)
+    x, labels = (
+        rng.normal(size=(*shape, FEATURES)).astype("float32"),
+        rng.integers(0, CLASSES, shape),
+    )
     if program.masks == "some words":
         x[rng.uniform(size=shape) < 0.4] = 0
     if program.masks == "text":
-        x = tf.constant([" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.samples)])
+        x = tf.constant(
+            [" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.samples)]
+        )
     weights = rng.uniform(size=program.samples).astype("float32")
     given = {
         "none": {},
@@ -134,17 +158,30 @@ def data_of(program: Program):
         "some are 0": {"sample_weight": np.where(weights < 0.4, 0, weights)},
         "of classes": {"class_weight": {0: 1.0, 1: 0.5, 2: 3.0}} if is_flat(program) else {},
     }[program.weights]
-    return x, labels if program.loss == "ignored labels" else np.eye(CLASSES, dtype="float32")[labels], given
+    return (
+        x,
+        labels if program.loss == "ignored labels" else np.eye(CLASSES, dtype="float32")[labels],
+        given,
+    )
 
 
 def trained(program: Program, strategy: tf.distribute.Strategy):
     """The weights and the losses."""
     with strategy.scope():
         model = model_of(program)
-        model.compile(optimizer_of(program), loss_of(program), metrics=[METRICS[program.metric]()] if program.metric else [])
+        model.compile(
+            optimizer_of(program),
+            loss_of(program),
+            metrics=[METRICS[program.metric]()] if program.metric else [],
+        )
     x, y, given = data_of(program)
-    history = model.fit(x, y, batch_size=program.batch_size, epochs=2, shuffle=False, verbose=0, **given).history
-    return [*(weight.numpy() for weight in model.trainable_weights), *(np.array(history[name]) for name in sorted(history))]
+    history = model.fit(
+        x, y, batch_size=program.batch_size, epochs=2, shuffle=False, verbose=0, **given
+    ).history
+    return [
+        *(weight.numpy() for weight in model.trainable_weights),
+        *(np.array(history[name]) for name in sorted(history)),
+    ]
 
 
 def made_valid(program: Program) -> Program:
@@ -157,7 +194,9 @@ def made_valid(program: Program) -> Program:
 def is_valid(program: Program) -> bool:
     """With masks of words, Keras takes neither a loss that is one number nor weights of samples."""
     is_one_number = program.loss in ("mean", "total", "dice", "neighbours")
-    return is_flat(program) or not (is_one_number or program.weights in ("of samples", "some are 0"))
+    return is_flat(program) or not (
+        is_one_number or program.weights in ("of samples", "some are 0")
+    )
 
 
 def drawn() -> list[Program]:
@@ -180,8 +219,13 @@ def drawn() -> list[Program]:
 def test_random_programs():
     strategy, differ = tfdist.HierarchicalStrategy(), []
     for program in drawn():
-        expected = once(("program", program), lambda program=program: trained(program, tf.distribute.get_strategy()))
+        expected = once(
+            ("program", program),
+            lambda program=program: trained(program, tf.distribute.get_strategy()),
+        )
         pairs = zip(trained(program, strategy), expected, strict=True)
-        if not all(np.allclose(mine, other, rtol=1e-4, atol=1e-5, equal_nan=True) for mine, other in pairs):
+        if not all(
+            np.allclose(mine, other, rtol=1e-4, atol=1e-5, equal_nan=True) for mine, other in pairs
+        ):
             differ.append(program)
     assert not differ, "\n".join(map(str, differ))

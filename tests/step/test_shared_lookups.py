@@ -1,4 +1,6 @@
-"""An optimizer must receive the gradient slices of one process, since Adam and clipping square each of them."""
+"""An optimizer must receive the gradient slices of one process, since Adam and clipping square each
+of them.
+"""
 
 from tests.harness import Layout, on_ranks
 from tests.step import lookup_programs
@@ -13,12 +15,19 @@ def test_every_kind_of_lookup():
 
 @on_ranks(Layout(1, 2))
 def test_other_ways_to_run_a_step():
-    assert_matches_plain_keras(lookup_programs.run, "eager", "dynamic_length", "custom_loop", "nested")
+    assert_matches_plain_keras(
+        lookup_programs.run, "eager", "dynamic_length", "custom_loop", "nested"
+    )
 
 
 @on_ranks(Layout(1, 2))
 def test_a_transformer_and_wrapped_optimizers():
-    assert_matches_plain_keras(lookup_programs.run, "vision_transformer", "loss_scale", *(["accumulation"] if KERAS_3 else []))
+    assert_matches_plain_keras(
+        lookup_programs.run,
+        "vision_transformer",
+        "loss_scale",
+        *(["accumulation"] if KERAS_3 else []),
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))

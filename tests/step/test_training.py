@@ -24,8 +24,14 @@ from tests.training import (
 from tfdist._compat.keras_version import KERAS_3
 
 LAYOUTS = (Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
-# With those above, every backend runs with every number of ranks and devices; these run only the backend-specific checks.
-OTHER_LAYOUTS = (Layout(1, 1), Layout(2, 2, "tensorflow"), Layout(3, 1, "tensorflow"), Layout(3, 1, "horovod"))
+# With those above, every backend runs with every number of ranks and devices; these run only the
+# backend-specific checks.
+OTHER_LAYOUTS = (
+    Layout(1, 1),
+    Layout(2, 2, "tensorflow"),
+    Layout(3, 1, "tensorflow"),
+    Layout(3, 1, "horovod"),
+)
 L = keras.layers
 CHECKS, CHECKS_OF_BACKENDS = [], []
 
@@ -50,7 +56,13 @@ def weights_and_history_equal_one_process(strategy):
         "optimizer": lambda: keras.optimizers.SGD(0.1, momentum=0.9, nesterov=True),
         "metrics": lambda: ["accuracy", keras.metrics.AUC(name="auc")],
     }
-    results = train(strategy, lambda: mlp(kernel_regularizer="l2"), (x, y), loss=lambda: "binary_crossentropy", **with_metrics)
+    results = train(
+        strategy,
+        lambda: mlp(kernel_regularizer="l2"),
+        (x, y),
+        loss=lambda: "binary_crossentropy",
+        **with_metrics,
+    )
     assert_same_training(results)
     assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
     assert_equal_on_all_ranks(strategy, [np.array(values) for values in results[0][1].values()])
@@ -58,8 +70,11 @@ def weights_and_history_equal_one_process(strategy):
 
 @check_of_backends
 def batches_that_replicas_do_not_divide(strategy):
-    """No hang, no NaN, no sample left out, and each sample weighs the same: equal to one process."""
-    x, y = some_data(rows=45)  # batches of 7, and a last one of 3: less than the replicas of some layouts
+    """No hang, no NaN, no sample left out, and each sample weighs the same: equal to one
+    process.
+    """
+    # Batches of 7, and a last one of 3: less than the replicas of some layouts.
+    x, y = some_data(rows=45)
     results = train(
         strategy,
         lambda: mlp(kernel_regularizer="l2"),
@@ -73,7 +88,15 @@ def batches_that_replicas_do_not_divide(strategy):
 
     # A last batch of one sample: most replicas have none, in layers whose statistics would be NaN.
     def with_batch_norm():
-        return keras.Sequential([keras.Input((6,)), dense(4, 1), L.BatchNormalization(), L.LayerNormalization(), dense(1, 2)])
+        return keras.Sequential(
+            [
+                keras.Input((6,)),
+                dense(4, 1),
+                L.BatchNormalization(),
+                L.LayerNormalization(),
+                dense(1, 2),
+            ]
+        )
 
     model, history = train_ours(
         strategy,
@@ -92,13 +115,17 @@ def batches_that_replicas_do_not_divide(strategy):
 def every_sample_is_trained_on_once_also_when_shuffled(strategy):
     samples = np.eye(32, dtype="float32")
     with strategy.scope():
-        model = keras.Sequential([keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")])
-        model.compile(keras.optimizers.SGD(1.0), lambda t, p: 5 * p[:, 0])  # batches of 5; the last one has 2 samples
+        model = keras.Sequential(
+            [keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")]
+        )
+        # Batches of 5; the last one has 2 samples.
+        model.compile(keras.optimizers.SGD(1.0), lambda t, p: 5 * p[:, 0])
     model.fit(samples, np.zeros((32, 1)), batch_size=5, epochs=2, shuffle=True, verbose=0)
     counts = -model.get_weights()[0][:, 0]
     last_batch = np.isclose(counts, 3.5) | np.isclose(counts, 5.0)
     assert ((np.isclose(counts, 2.0)) | last_batch).all(), counts
-    assert counts.sum() == pytest.approx(2 * (6 * 5 + 5), rel=1e-5)  # each batch moves the weights by 5 in total
+    # Each batch moves the weights by 5 in total.
+    assert counts.sum() == pytest.approx(2 * (6 * 5 + 5), rel=1e-5)
 
     # A dataset that Keras does not shuffle for the user.
     model.set_weights([np.zeros((32, 1))])
@@ -116,7 +143,10 @@ def evaluate_and_predict(strategy):
     def results_of(model):
         model.compile("sgd", "mse", metrics=["mae"])
         return {
-            **{f"evaluate {size}": np.array(model.evaluate(x, y, batch_size=size, verbose=0)) for size in (8, 5)},
+            **{
+                f"evaluate {size}": np.array(model.evaluate(x, y, batch_size=size, verbose=0))
+                for size in (8, 5)
+            },
             **{f"predict {size}": model.predict(x, batch_size=size, verbose=0) for size in (8, 5)},
             "predict_on_batch": model.predict_on_batch(x[:7]),
             "train_on_batch": np.array([model.train_on_batch(x[:7], y[:7]) for _ in range(3)]),
@@ -150,10 +180,18 @@ def logs_are_global_and_callbacks_act_alike(strategy):
         model.compile(keras.optimizers.SGD(0.2), "mse", metrics=["mae"])
         callbacks = [
             record,
-            keras.callbacks.EarlyStopping("val_loss", mode="max", patience=2, restore_best_weights=True),
+            keras.callbacks.EarlyStopping(
+                "val_loss", mode="max", patience=2, restore_best_weights=True
+            ),
             keras.callbacks.ReduceLROnPlateau("val_loss", mode="max", patience=1, factor=0.5),
         ]
-        fit = {"batch_size": 8, "epochs": 9, "shuffle": False, "verbose": 0, "validation_data": (x[:13], y[:13])}
+        fit = {
+            "batch_size": 8,
+            "epochs": 9,
+            "shuffle": False,
+            "verbose": 0,
+            "validation_data": (x[:13], y[:13]),
+        }
         history = model.fit(x, y, callbacks=callbacks, **fit).history
         return Trained(model, history), np.array(record.seen)
 
@@ -182,10 +220,22 @@ def embeddings(strategy):
             ]
         )
 
-    common = {"fit": {"batch_size": 10, "epochs": 2}, "optimizer": lambda: keras.optimizers.Adam(0.01), "loss": lambda: "mse"}
-    # Keras 3's Adam squares the slices of a duplicate token one by one; for SGD they are added up before they are sent.
+    common = {
+        "fit": {"batch_size": 10, "epochs": 2},
+        "optimizer": lambda: keras.optimizers.Adam(0.01),
+        "loss": lambda: "mse",
+    }
+    # Keras 3's Adam squares the slices of a duplicate token one by one; for SGD they are added up
+    # before they are sent.
     assert_same_training(train(strategy, embedding, (tokens, target), **common))
-    assert_same_training(train(strategy, embedding, (tokens, target), **common | {"optimizer": lambda: keras.optimizers.SGD(0.1)}))
+    assert_same_training(
+        train(
+            strategy,
+            embedding,
+            (tokens, target),
+            **common | {"optimizer": lambda: keras.optimizers.SGD(0.1)},
+        )
+    )
 
 
 @check
@@ -194,13 +244,24 @@ def gradients_that_are_none_frozen_layers_and_mixed_dtypes(strategy):
         inputs = keras.Input((6,))
         hidden = dense(4, 4, dtype="float64", activation="tanh")(inputs)
         frozen = dense(4, 5, trainable=False)(inputs)
-        model = keras.Model(inputs, dense(1, 6)(L.Concatenate()([L.Activation("linear", dtype="float32")(hidden), frozen])))
+        model = keras.Model(
+            inputs,
+            dense(1, 6)(L.Concatenate()([L.Activation("linear", dtype="float32")(hidden), frozen])),
+        )
         model.unused = dense(3, 2)
         model.unused.build((None, 6))
         return model
 
-    sgd = {"optimizer": lambda: keras.optimizers.SGD(0.1), "loss": lambda: "mse", "fit": {"batch_size": 6, "epochs": 2}}
-    with pytest.warns(UserWarning, match="Gradients do not exist") if KERAS_3 else tf.name_scope("none"):
+    sgd = {
+        "optimizer": lambda: keras.optimizers.SGD(0.1),
+        "loss": lambda: "mse",
+        "fit": {"batch_size": 6, "epochs": 2},
+    }
+    with (
+        pytest.warns(UserWarning, match="Gradients do not exist")
+        if KERAS_3
+        else tf.name_scope("none")
+    ):
         results = train(strategy, build, some_data(rows=24), **sgd)
     assert_same_training(results)
 
@@ -226,7 +287,9 @@ def batch_norm_statistics_are_those_of_all_replicas(strategy):
         assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
         if synchronized:
             assert_same_training(results)
-        else:  # each replica normalises by its own samples, as everywhere; the mean that it keeps is still that of all samples
+        # Each replica normalises by its own samples, as everywhere; the mean that it keeps is still
+        # that of all samples.
+        else:
             place = next(i for i, name in enumerate(results[1][0].names) if "moving_mean" in name)
             means = [model.get_weights()[place] for model, _ in results]
             np.testing.assert_allclose(*means, atol=1e-5)
@@ -243,12 +306,18 @@ def custom_loops(strategy):
             synchronization=tf.VariableSynchronization.ON_READ,
             aggregation=tf.VariableAggregation.ONLY_FIRST_REPLICA,
         )
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((x, y)).batch(8))
+    dataset = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices((x, y)).batch(8)
+    )
 
     def gradient(batch):
         with tf.GradientTape() as tape:
-            loss = tf.nn.compute_average_loss(tf.reduce_sum((batch[0] @ weight - batch[1]) ** 2, 1), global_batch_size=8)
-        return tf.distribute.get_replica_context().all_reduce("SUM", tape.gradient(loss, weight)), loss
+            loss = tf.nn.compute_average_loss(
+                tf.reduce_sum((batch[0] @ weight - batch[1]) ** 2, 1), global_batch_size=8
+            )
+        return tf.distribute.get_replica_context().all_reduce(
+            "SUM", tape.gradient(loss, weight)
+        ), loss
 
     def step(batch):
         grad, loss = gradient(batch)
@@ -378,10 +447,17 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     assert strategy.rank or random.getstate() == before  # Keras draws initial weights from it
     samples, zeros = np.eye(32, dtype="float32"), np.zeros((32, 1))
     with strategy.scope():
-        model = keras.Sequential([keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential(
+            [keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")]
+        )
         model.compile(keras.optimizers.SGD(1.0), lambda t, p: 8 * p[:, 0])
     model.fit(samples, zeros, batch_size=8, epochs=2, shuffle=True, verbose=0)
-    model.fit(tf.data.Dataset.from_tensor_slices((samples, zeros)).shuffle(32).batch(8), epochs=2, shuffle=False, verbose=0)
+    model.fit(
+        tf.data.Dataset.from_tensor_slices((samples, zeros)).shuffle(32).batch(8),
+        epochs=2,
+        shuffle=False,
+        verbose=0,
+    )
     np.testing.assert_allclose(model.get_weights()[0], -4.0, atol=1e-5)
 
 
@@ -396,7 +472,9 @@ def test_data_that_each_rank_has_for_itself():
         return own.batch(context.get_per_replica_batch_size(8))
 
     with strategy.scope():
-        model = keras.Sequential([keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential(
+            [keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")]
+        )
         model.compile(keras.optimizers.SGD(1.0), lambda t, p: 8 * p[:, 0])
     dataset = strategy.distribute_datasets_from_function(from_function)
     model.fit(dataset, epochs=1, steps_per_epoch=4, shuffle=False, verbose=0)

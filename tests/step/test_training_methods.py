@@ -1,4 +1,6 @@
-"""Ways to train, evaluate and predict that Keras offers: each gives what it gives on one process."""
+"""Ways to train, evaluate and predict that Keras offers: each gives what it gives on one
+process.
+"""
 
 import os
 
@@ -31,12 +33,19 @@ def compiled(strategy, optimizer=None, model=None, **kwargs):
 
 
 def fit(model, x=X, y=Y, **kwargs):
-    return model.fit(x, y, **{"batch_size": 8, "epochs": 2, "shuffle": False, "verbose": 0, **kwargs}).history["loss"]
+    return model.fit(
+        x, y, **{"batch_size": 8, "epochs": 2, "shuffle": False, "verbose": 0, **kwargs}
+    ).history["loss"]
 
 
 def all_of(model):
     """The results of `fit`, `evaluate` and `predict`, and the weights."""
-    return fit(model), model.evaluate(X, Y, batch_size=8, verbose=0), model.predict(X, batch_size=8, verbose=0), model.get_weights()
+    return (
+        fit(model),
+        model.evaluate(X, Y, batch_size=8, verbose=0),
+        model.predict(X, batch_size=8, verbose=0),
+        model.get_weights(),
+    )
 
 
 def eagerly(strategy):
@@ -44,7 +53,9 @@ def eagerly(strategy):
 
 
 def built_by_the_first_batch_with_several_steps_at_once(strategy):
-    return all_of(compiled(strategy, model=lambda: keras.Sequential(layers()), steps_per_execution=3))
+    return all_of(
+        compiled(strategy, model=lambda: keras.Sequential(layers()), steps_per_execution=3)
+    )
 
 
 def built_by_a_subclass(strategy):
@@ -64,7 +75,14 @@ def averaged_weights(strategy):
     kwargs = {"use_ema": True, "ema_momentum": 0.9, "ema_overwrite_frequency": EMA_FREQUENCY}
     found = [fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, **kwargs)))]
     if KERAS_3:
-        found.append(fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, gradient_accumulation_steps=2, **kwargs))))
+        found.append(
+            fit(
+                compiled(
+                    strategy,
+                    lambda: keras.optimizers.SGD(0.05, gradient_accumulation_steps=2, **kwargs),
+                )
+            )
+        )
     return found
 
 
@@ -83,7 +101,9 @@ def weights_of_one_rank_and_an_evaluation_within(strategy):
 
 
 def once_more(strategy):
-    """A notebook that trains a model, clears the session, trains a new one, and compiles that again."""
+    """A notebook that trains a model, clears the session, trains a new one, and compiles that
+    again.
+    """
     found = [weights_of_one_rank_and_an_evaluation_within(strategy)]
     keras.backend.clear_session()
     model = compiled(strategy)
@@ -96,10 +116,14 @@ def once_more(strategy):
 def divided_by_the_script(strategy):
     data = tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)
     model, distributed = compiled(strategy), strategy.experimental_distribute_dataset(data)
-    history = model.fit(distributed, epochs=2, validation_data=distributed, shuffle=False, verbose=0).history
-    if not KERAS_3:  # it starts the data again also if told its length, and finds a length that is not known
+    history = model.fit(
+        distributed, epochs=2, validation_data=distributed, shuffle=False, verbose=0
+    ).history
+    # It starts the data again also if told its length, and finds a length that is not known.
+    if not KERAS_3:
         model.fit(distributed, epochs=2, steps_per_epoch=7, verbose=0)
-        if strategy is not tf.distribute.get_strategy():  # plain Keras 2 would count the end of such a dataset as a step
+        # Plain Keras 2 would count the end of such a dataset as a step.
+        if strategy is not tf.distribute.get_strategy():
             data = data.filter(lambda x, y: True)
         model.fit(strategy.experimental_distribute_dataset(data), epochs=2, verbose=0)
     return history, model.get_weights()
@@ -107,11 +131,15 @@ def divided_by_the_script(strategy):
 
 def zipped_in_other_sizes(strategy):
     """Labelled samples, 8 a step, and others, 6 a step."""
-    data = tf.data.Dataset.zip(tuple(tf.data.Dataset.from_tensor_slices(X).batch(size) for size in (8, 6)))
+    data = tf.data.Dataset.zip(
+        tuple(tf.data.Dataset.from_tensor_slices(X).batch(size) for size in (8, 6))
+    )
     sums = tf.function(lambda batch: [tf.reduce_sum(part, 0) for part in batch])
     found = []
     for batch in strategy.experimental_distribute_dataset(data):
-        assert all(len(shard) for part in batch for shard in strategy.experimental_local_results(part))
+        assert all(
+            len(shard) for part in batch for shard in strategy.experimental_local_results(part)
+        )
         found.append(strategy.reduce("SUM", strategy.run(sums, (batch,)), axis=None))
     return found
 
@@ -123,7 +151,11 @@ def optional_batches(strategy):
     def total(iterator):
         found, batch = tf.zeros(5), iterator.get_next_as_optional()
         while batch.has_value():
-            sums = strategy.run(lambda x: tf.reduce_sum(x, 0), (batch.get_value(),), options=tf.distribute.RunOptions())
+            sums = strategy.run(
+                lambda x: tf.reduce_sum(x, 0),
+                (batch.get_value(),),
+                options=tf.distribute.RunOptions(),
+            )
             found += strategy.reduce("SUM", sums, axis=None)
             batch = iterator.get_next_as_optional()
         return found
@@ -145,10 +177,18 @@ def a_checkpoint_of_tensorflow(strategy):
 
 
 def a_model_of_one_rank(strategy):
-    """Rank 0 has loaded it, with its optimizer; what differs is in the last rows of an embedding."""
+    """Rank 0 has loaded it, with its optimizer; what differs is in the last rows of an
+    embedding.
+    """
 
     def embedding():
-        return keras.Sequential([keras.Input((3,)), keras.layers.Embedding(40, 60, embeddings_initializer="ones"), dense(1, 2)])
+        return keras.Sequential(
+            [
+                keras.Input((3,)),
+                keras.layers.Embedding(40, 60, embeddings_initializer="ones"),
+                dense(1, 2),
+            ]
+        )
 
     model, words = compiled(strategy, model=embedding), np.arange(60).reshape(20, 3) % 40
     fit(model, words, np.ones((20, 3, 1)))
@@ -179,7 +219,9 @@ def flat(results):
 
 def assert_as_one_process(ways):
     for way in ways:
-        expected = once(("way", way.__name__), lambda way=way: flat(way(tf.distribute.get_strategy())))
+        expected = once(
+            ("way", way.__name__), lambda way=way: flat(way(tf.distribute.get_strategy()))
+        )
         found = flat(way(tfdist.HierarchicalStrategy()))
         for mine, other in zip(found, expected, strict=True):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=way.__name__)
@@ -187,22 +229,33 @@ def assert_as_one_process(ways):
 
 @on_ranks(*LAYOUTS[1:])
 def test_the_loss_of_an_output_is_its_mean_over_samples():
-    """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know beforehand the weight of one sample."""
+    """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know
+    beforehand the weight of one sample.
+    """
     strategy, labels = tfdist.HierarchicalStrategy(), {"first": Y[:11], "second": 3 * Y[:11]}
     with strategy.scope():
         inputs = keras.Input((5,))
-        model = keras.Model(inputs, {name: keras.layers.Dense(1, name=name)(inputs) for name in labels})
+        model = keras.Model(
+            inputs, {name: keras.layers.Dense(1, name=name)(inputs) for name in labels}
+        )
         model.compile(keras.optimizers.SGD(0.0), {name: "mse" for name in labels})
     found = model.fit(X[:11], labels, batch_size=8, shuffle=False, verbose=0).history
     predicted = model.predict(X[:11], verbose=0)
     for name, values in labels.items():
-        np.testing.assert_allclose(found[f"{name}_loss"], np.mean((predicted[name] - values) ** 2), rtol=1e-5)
+        np.testing.assert_allclose(
+            found[f"{name}_loss"], np.mean((predicted[name] - values) ** 2), rtol=1e-5
+        )
 
 
-@pytest.mark.skipif(EMA_FREQUENCY is not None, reason="this Keras can overwrite weights within a step")
+@pytest.mark.skipif(
+    EMA_FREQUENCY is not None, reason="this Keras can overwrite weights within a step"
+)
 @on_ranks(LAYOUTS[0])
 def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
-    model = compiled(tfdist.HierarchicalStrategy(), lambda: keras.optimizers.SGD(0.05, use_ema=True, ema_overwrite_frequency=3))
+    model = compiled(
+        tfdist.HierarchicalStrategy(),
+        lambda: keras.optimizers.SGD(0.05, use_ema=True, ema_overwrite_frequency=3),
+    )
     with pytest.raises(ValueError, match="ema_overwrite_frequency=3"):
         fit(model)
 

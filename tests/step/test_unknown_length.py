@@ -1,4 +1,6 @@
-"""The end of a dataset changes no state, even where it is found by a step that fails, as before Keras 3.16."""
+"""The end of a dataset changes no state, even where it is found by a step that fails, as before
+Keras 3.16.
+"""
 
 import contextlib
 import os
@@ -36,7 +38,8 @@ def kfac():
 
 def error_of_unknown_length(optimizer=sgd, width=8, **settings):
     """The largest difference of a weight from that of the same batches with a known length."""
-    with mock.patch("socket.gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"):  # for compression
+    # For compression.
+    with mock.patch("socket.gethostname", return_value=f"host{os.environ['OMPI_COMM_WORLD_RANK']}"):
         strategy = tfdist.HierarchicalStrategy(**settings)
     return error_under(strategy, optimizer, width)
 
@@ -45,9 +48,12 @@ def error_under(strategy, optimizer, width=8):
     samples, weights = tf.data.Dataset.from_tensor_slices(some_data(32)), []
     for data in (samples, samples.filter(lambda x, y: True)):
         with strategy.scope():
-            model = keras.Sequential([keras.Input((6,)), dense(width, 1, activation="tanh"), dense(1, 2)])
+            model = keras.Sequential(
+                [keras.Input((6,)), dense(width, 1, activation="tanh"), dense(1, 2)]
+            )
             model.compile(optimizer(), "mse")
-        model.fit(data.batch(8, drop_remainder=True), epochs=2, shuffle=False, verbose=0)  # the batch size is a constant
+        # The batch size is a constant.
+        model.fit(data.batch(8, drop_remainder=True), epochs=2, shuffle=False, verbose=0)
         weights.append(np.concatenate([each.ravel() for each in model.get_weights()]))
     return np.abs(weights[0] - weights[1]).max()
 
@@ -57,7 +63,8 @@ def assert_no_errors(**cases):
     assert all(error < 1e-6 for error in errors.values()), errors
 
 
-@pytest.mark.filterwarnings("ignore:Your input ran out of data")  # Keras 3.15 says so at the regular end too
+# Keras 3.15 says so at the regular end too.
+@pytest.mark.filterwarnings("ignore:Your input ran out of data")
 @pytest.mark.parametrize("optimizer", [accumulation, kfac])
 def test_our_optimizers_skip_the_end_without_a_strategy(optimizer):
     assert error_under(tf.distribute.get_strategy(), optimizer) < 1e-6
@@ -70,7 +77,10 @@ class CustomStep(keras.Sequential):
 
 @on_ranks(Layout(1, 2))
 def test_the_end_decays_no_weights_on_any_device():
-    data, strategy = tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8), tfdist.HierarchicalStrategy()
+    data, strategy = (
+        tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8),
+        tfdist.HierarchicalStrategy(),
+    )
     unknown = data.filter(lambda x, y: True)
 
     def build(kind=keras.Sequential, **arguments):
@@ -103,7 +113,10 @@ def test_the_end_decays_no_weights_on_any_device():
         with strategy.scope():
             model = build(**arguments)
         train(model)
-        assert [int(copy) for copy in copies(unwrap(model.optimizer.iterations))] == [3, 3], (train, arguments)
+        assert [int(copy) for copy in copies(unwrap(model.optimizer.iterations))] == [3, 3], (
+            train,
+            arguments,
+        )
         for copy in copies(unwrap(model.weights[0])):
             np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
 
@@ -119,7 +132,9 @@ def test_a_variable_may_be_created_after_a_read():
         return batch
 
     batches = iter(
-        tfdist.HierarchicalStrategy(devices=["CPU:0"]).experimental_distribute_dataset(tf.data.Dataset.range(4).batch(2))
+        tfdist.HierarchicalStrategy(devices=["CPU:0"]).experimental_distribute_dataset(
+            tf.data.Dataset.range(4).batch(2)
+        )
     )
     assert step.get_concrete_function(batches)(batches).numpy().tolist() == [0, 1]
 
@@ -137,7 +152,9 @@ def test_the_end_lets_earlier_steps_of_a_function_finish():
         optimizer.apply_gradients(zip(tape.gradient(loss, model.weights), model.weights))
 
     two_steps = tf.function(lambda batches: [strategy.run(step, next(batches)) for _ in range(2)])
-    data = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8))
+    data = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8)
+    )
     for _ in range(6):
         two_steps(batches := iter(data))
         with pytest.raises(tf.errors.OutOfRangeError):
@@ -159,9 +176,17 @@ def test_the_end_counts_as_no_step():
 def test_the_end_changes_no_state():
     assert_no_errors(
         lars={"optimizer": lambda: LARS(0.1, trust_coefficient=0.2)},
-        dgc={"optimizer": lambda: DGC(0.05, sparsity=0.7, rampup=(0.6,), rampup_steps=6, dense_below=8)},
+        dgc={
+            "optimizer": lambda: DGC(
+                0.05, sparsity=0.7, rampup=(0.6,), rampup_steps=6, dense_below=8
+            )
+        },
         rmsprop_to_sgd={"optimizer": lambda: RMSpropToSGD(0.05, rmsprop_rate=0.01)},
-        loss_scale={"optimizer": lambda: LossScaleOptimizer(sgd(), initial_scale=2.0, dynamic_growth_steps=5)},
+        loss_scale={
+            "optimizer": lambda: LossScaleOptimizer(
+                sgd(), initial_scale=2.0, dynamic_growth_steps=5
+            )
+        },
         int8={"compression": "int8", "width": 1024},
         powersgd={"compression": PowerSGD(rank=1, warm_start=False), "width": 1024},
         local_sgd={"sync": tfdist.sync.LocalSGD(2, start_step=6)},

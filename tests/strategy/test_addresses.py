@@ -45,7 +45,11 @@ def outcomes(*hosts):
 def test_an_interface_replaces_an_unknown_name(interfaces):
     interfaces["eth0"] = "127.0.0.2"
     local, remote = interfaces.values()
-    assert outcomes("a", "a", "b") == [[local, local, remote], [local, local, remote], [remote, remote, local]]
+    assert outcomes("a", "a", "b") == [
+        [local, local, remote],
+        [local, local, remote],
+        [remote, remote, local],
+    ]
 
 
 def test_all_ranks_name_an_unreachable_address(interfaces):
@@ -87,6 +91,13 @@ def test_two_hosts_with_useless_names(tmp_path):
     if reason := why_not():
         pytest.skip(reason)
     with Lab(2) as lab:
-        variables = ["-x", f"{COLLECTIVES}=device", "-x", f"{COLLECTIVE_PORT}=23456", "-x", "PYTHONPATH"]
+        variables = [
+            "-x",
+            f"{COLLECTIVES}=device",
+            "-x",
+            f"{COLLECTIVE_PORT}=23456",
+            "-x",
+            "PYTHONPATH",
+        ]
         command = ["mpirun", *lab.mpirun_options(1), *variables, sys.executable, "-c", SCRIPT]
         assert lab.run(command, 180, launch_environ(tmp_path)).count("sum 2") == 2

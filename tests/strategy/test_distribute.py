@@ -27,8 +27,20 @@ def script(verbose=0):
     keras.utils.set_random_seed(1)
     model = mlp()
     model.compile(keras.optimizers.Adam(0.02), "mse", metrics=["mae"])
-    callbacks = [keras.callbacks.EarlyStopping("val_loss", patience=2), keras.callbacks.ModelCheckpoint("best.keras")]
-    history = model.fit(x, y, batch_size=8, epochs=4, validation_split=0.2, shuffle=False, verbose=verbose, callbacks=callbacks)
+    callbacks = [
+        keras.callbacks.EarlyStopping("val_loss", patience=2),
+        keras.callbacks.ModelCheckpoint("best.keras"),
+    ]
+    history = model.fit(
+        x,
+        y,
+        batch_size=8,
+        epochs=4,
+        validation_split=0.2,
+        shuffle=False,
+        verbose=verbose,
+        callbacks=callbacks,
+    )
     again = keras.models.load_model("best.keras")
     return {
         **{name: np.array(values) for name, values in history.history.items()},
@@ -67,10 +79,22 @@ def test_a_chief_and_a_worker():
     (first, second), rank = config["cluster"]["worker"], config["task"]["index"]
     task = {"type": ("chief", "worker")[rank], "index": 0}
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setenv("TF_CONFIG", json.dumps({"cluster": {"worker": [second], "chief": [first]}, "task": task}))
+        monkeypatch.setenv(
+            "TF_CONFIG",
+            json.dumps({"cluster": {"worker": [second], "chief": [first]}, "task": task}),
+        )
         strategy = tfdist.HierarchicalStrategy()
     assert (strategy.rank, strategy.size) == (rank, 2)
-    assert_same_training(train(strategy, mlp, some_data(), fit={"batch_size": 8}, optimizer=keras.optimizers.Adam, loss=squares))
+    assert_same_training(
+        train(
+            strategy,
+            mlp,
+            some_data(),
+            fit={"batch_size": 8},
+            optimizer=keras.optimizers.Adam,
+            loss=squares,
+        )
+    )
 
 
 def squares():

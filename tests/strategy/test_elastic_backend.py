@@ -1,4 +1,7 @@
-"""An elastic job on GPUs takes Horovod if all ranks have it with NCCL. The votes are mocked, and Gloo stands for NCCL."""
+"""An elastic job on GPUs takes Horovod if all ranks have it with NCCL.
+
+The votes are mocked, and Gloo stands for NCCL.
+"""
 
 import os
 import sys
@@ -48,19 +51,31 @@ def test_a_named_backend_stays():
 
 
 def test_the_vote(monkeypatch):
-    def vote(gpus=("GPU:0",), logical=None, nccl=1, gloo=1, devices=None, algorithm="auto", collectives=""):
+    def vote(
+        gpus=("GPU:0",),
+        logical=None,
+        nccl=1,
+        gloo=1,
+        devices=None,
+        algorithm="auto",
+        collectives="",
+    ):
         monkeypatch.setattr(tf.config, "get_visible_devices", lambda kind: gpus)
         monkeypatch.setattr(tf.config, "get_logical_device_configuration", lambda gpu: logical)
         monkeypatch.setitem(
             sys.modules,
             "horovod.tensorflow",
-            None if nccl is None else types.SimpleNamespace(nccl_built=lambda: nccl, gloo_built=lambda: gloo),
+            None
+            if nccl is None
+            else types.SimpleNamespace(nccl_built=lambda: nccl, gloo_built=lambda: gloo),
         )
         monkeypatch.setenv(COLLECTIVES, collectives)
         return can_use_horovod(devices, algorithm)
 
     assert vote()
-    assert not any([vote(gpus=()), vote(logical=[1, 2]), vote(nccl=0), vote(gloo=0), vote(nccl=None)])
+    assert not any(
+        [vote(gpus=()), vote(logical=[1, 2]), vote(nccl=0), vote(gloo=0), vote(nccl=None)]
+    )
     assert not any([vote(devices=["CPU:0"]), vote(algorithm="ring"), vote(collectives="host")])
     monkeypatch.setenv(PATIENCE, "5")
     assert not vote()

@@ -1,4 +1,6 @@
-"""A failure on one rank ends all of them promptly, with an error that says what failed and where."""
+"""A failure on one rank ends all of them promptly, with an error that says what failed and
+where.
+"""
 
 import os
 import pathlib
@@ -20,7 +22,9 @@ BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 X, Y = np.ones((64, 3), "float32"), np.ones((64, 1), "float32")
 
 
-def create_model(strategy, width=4, activation="relu", l2=None, loss="mse", metrics=(), dtype=None, **kwargs):
+def create_model(
+    strategy, width=4, activation="relu", l2=None, loss="mse", metrics=(), dtype=None, **kwargs
+):
     with strategy.scope():
         model = keras.Sequential(
             [
@@ -29,7 +33,9 @@ def create_model(strategy, width=4, activation="relu", l2=None, loss="mse", metr
                 keras.layers.Dense(1, kernel_regularizer=l2),
             ]
         )
-        model.compile(keras.optimizers.SGD(kwargs.pop("rate", 0.01)), loss, metrics=list(metrics), **kwargs)
+        model.compile(
+            keras.optimizers.SGD(kwargs.pop("rate", 0.01)), loss, metrics=list(metrics), **kwargs
+        )
     return model
 
 
@@ -69,7 +75,10 @@ def test_settings_that_differ_are_named_on_every_rank():
         "metrics": ({"metrics": ["mae"] if odd else []}, {}),
         "learning_rate": ({"rate": 0.02 if odd else 0.01}, {}),
         "batch": ({}, {"batch_size": 8 if odd else 16}),
-        "class_weight": ({}, {"class_weight": {np.int64(0): 1.0, np.int64(1): np.float32(2 + odd)}}),
+        "class_weight": (
+            {},
+            {"class_weight": {np.int64(0): 1.0, np.int64(1): np.float32(2 + odd)}},
+        ),
         "epochs": ({}, {"epochs": 3 if odd else 2}),
         "validation": ({}, {"validation_data": (X, Y) if odd else None}),
         "callbacks": ({}, {"callbacks": [keras.callbacks.EarlyStopping("loss")] if odd else []}),
@@ -77,10 +86,14 @@ def test_settings_that_differ_are_named_on_every_rank():
     for setting, (model_arguments, fit_arguments) in cases.items():
         model = create_model(strategy, **model_arguments)
         start = time.monotonic()
-        with pytest.raises(tfdist.RankMismatchError, match=rf"Received: .*{setting}.* on rank {strategy.size - 1}"):
+        with pytest.raises(
+            tfdist.RankMismatchError, match=rf"Received: .*{setting}.* on rank {strategy.size - 1}"
+        ):
             model.fit(X, Y, verbose=0, **fit_arguments)
         assert time.monotonic() - start < 10
-    create_model(strategy).fit(X, Y, verbose=0, callbacks=[keras.callbacks.CSVLogger(os.devnull)] if odd else [])
+    create_model(strategy).fit(
+        X, Y, verbose=0, callbacks=[keras.callbacks.CSVLogger(os.devnull)] if odd else []
+    )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -145,7 +158,9 @@ def test_saving_on_all_ranks_and_on_one():
     strategy = tfdist.HierarchicalStrategy()
     folder = pathlib.Path.cwd()  # the same on all ranks
     with strategy.scope():
-        model = keras.Sequential([keras.Input((3,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)])
+        model = keras.Sequential(
+            [keras.Input((3,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)]
+        )
         model.compile("adam", "mse")
     callbacks = [keras.callbacks.ModelCheckpoint(str(folder / "all.keras"), save_freq=2)]
     if strategy.is_chief:
@@ -230,11 +245,20 @@ def rank_0_evaluates_alone():
             (launcher, function, message)
             for launcher in ("mpi", "horovod")
             for function, message in (
-                (rank_1_raises, r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step|Rank 1 failed"),
+                (
+                    rank_1_raises,
+                    r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step|Rank 1 failed",
+                ),
                 (rank_1_is_killed, r"Rank 1 was killed by signal 9"),
                 (rank_1_exits, r"Rank 1 exited with code 3"),
-                (rank_1_stops_training, r"rank 1 (left \(its script ended\)|was about to: end fit)"),
-                (rank_0_evaluates_alone, r"rank 1 left \(its script ended\); rank 0 was about to: .*evaluate"),
+                (
+                    rank_1_stops_training,
+                    r"rank 1 (left \(its script ended\)|was about to: end fit)",
+                ),
+                (
+                    rank_0_evaluates_alone,
+                    r"rank 1 left \(its script ended\); rank 0 was about to: .*evaluate",
+                ),
             )
         ),
     ],
@@ -242,7 +266,9 @@ def rank_0_evaluates_alone():
 def test_a_rank_that_fails_ends_the_others(launcher, function, message, tmp_path):
     checkpoint = tmp_path / "last.keras"
     with pytest.raises(RanksFailed, match=message):
-        run_on_ranks(function, Layout(2, 1, launcher), timeout_s=90, environ={"CHECKPOINT": str(checkpoint)})
+        run_on_ranks(
+            function, Layout(2, 1, launcher), timeout_s=90, environ={"CHECKPOINT": str(checkpoint)}
+        )
     if function is not rank_0_evaluates_alone:
         failed_at = float(checkpoint.with_suffix(".time").read_text())
         assert time.time() - failed_at < 30

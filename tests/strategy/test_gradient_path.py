@@ -14,7 +14,15 @@ from tfdist.strategy.gradient_path import choose_path, GradientPath, Library
 
 
 def backend(name="mpi", **changes):
-    return types.SimpleNamespace(**{"name": name, "is_elastic": False, "is_alone": False, "has_gpu_kernels": False, **changes})
+    return types.SimpleNamespace(
+        **{
+            "name": name,
+            "is_elastic": False,
+            "is_alone": False,
+            "has_gpu_kernels": False,
+            **changes,
+        }
+    )
 
 
 @pytest.mark.parametrize(
@@ -24,7 +32,13 @@ def backend(name="mpi", **changes):
         (backend("mpi"), True, Library.TENSORFLOW, True, "(NCCL)"),
         (backend("tcp"), True, Library.TENSORFLOW, True, "(NCCL)"),
         (backend("horovod", has_gpu_kernels=True), False, Library.HOROVOD, True, "(NCCL)"),
-        (backend("horovod", has_gpu_kernels=True, is_elastic=True), False, Library.HOROVOD, False, "(NCCL)"),
+        (
+            backend("horovod", has_gpu_kernels=True, is_elastic=True),
+            False,
+            Library.HOROVOD,
+            False,
+            "(NCCL)",
+        ),
         (backend("horovod"), False, Library.HOST, True, "HOROVOD_GPU_OPERATIONS"),
         (backend("tcp", is_elastic=True), True, Library.HOST, False, "elastic"),
         (backend("mpi"), False, Library.HOST, True, "before any tensor"),
@@ -33,16 +47,25 @@ def backend(name="mpi", **changes):
 def test_on_gpus(given, can_connect, library, is_local, word):
     path = choose_path(given, {}, on_gpus=True, can_connect=can_connect)
     assert (path.between_ranks, path.has_local_collectives) == (library, is_local)
-    gpus, topology = ["GPU:0", "GPU:1"], Topology(("a",), (2,)) if given.is_alone else Topology(("a", "b"), (2, 2))
+    gpus, topology = (
+        ["GPU:0", "GPU:1"],
+        Topology(("a",), (2,)) if given.is_alone else Topology(("a", "b"), (2, 2)),
+    )
     is_slow, line = describe_path(Devices(gpus, gpus, topology, path), given.name, "auto", [])
     assert (is_slow, word in line) == (library is Library.HOST, True)
 
 
 def test_the_switch():
     def library(wanted, on_gpus):
-        return choose_path(backend(), {COLLECTIVES: wanted}, on_gpus=on_gpus, can_connect=True).between_ranks
+        return choose_path(
+            backend(), {COLLECTIVES: wanted}, on_gpus=on_gpus, can_connect=True
+        ).between_ranks
 
-    assert (library("", False), library("device", False), library("host", True)) == (Library.HOST, Library.TENSORFLOW, Library.HOST)
+    assert (library("", False), library("device", False), library("host", True)) == (
+        Library.HOST,
+        Library.TENSORFLOW,
+        Library.HOST,
+    )
     with refused(InvalidArgumentError, TFDIST_COLLECTIVES="nccl"):
         library("nccl", True)
 

@@ -36,14 +36,22 @@ from tfdist.pipeline import PipelineModel
 def test_wrong_arguments(arguments):
     with refused(InvalidArgumentError, **arguments) as caught:
         tfdist.HierarchicalStrategy(**arguments)
-    choices = {"devices": ["['CPU:0']"], "algorithm": ["'engine'", "'hybrid'"], "compression": ["'powersgd'", "PowerSGD"]}
-    assert all(choice in str(caught.value) for name in arguments for choice in choices.get(name, ()))
+    choices = {
+        "devices": ["['CPU:0']"],
+        "algorithm": ["'engine'", "'hybrid'"],
+        "compression": ["'powersgd'", "PowerSGD"],
+    }
+    assert all(
+        choice in str(caught.value) for name in arguments for choice in choices.get(name, ())
+    )
 
 
 def test_repr_has_a_line_for_each_setting():
     lines = repr(tfdist.HierarchicalStrategy(["/CPU:0"], compression="none")).splitlines()
     assert lines[0] == "HierarchicalStrategy("
-    assert [line.split("=")[0].strip() for line in lines[1:-1]] == sorted(line.split("=")[0].strip() for line in lines[1:-1])
+    assert [line.split("=")[0].strip() for line in lines[1:-1]] == sorted(
+        line.split("=")[0].strip() for line in lines[1:-1]
+    )
     assert "    devices=['CPU:0']," in lines
 
 
@@ -126,7 +134,9 @@ def test_saving_is_atomic_and_leaves_nothing_else(name, tmp_path, monkeypatch):
 def test_weights_in_several_files_can_be_read(tmp_path):
     strategy = tfdist.HierarchicalStrategy()
     with strategy.scope():
-        model = keras.Sequential([keras.Input((400,)), keras.layers.Dense(400), keras.layers.Dense(400)])
+        model = keras.Sequential(
+            [keras.Input((400,)), keras.layers.Dense(400), keras.layers.Dense(400)]
+        )
     model.save_weights(tmp_path / "model.weights.json", max_shard_size=0.001)
     assert len(list(tmp_path.iterdir())) == 3
     before = model.get_weights()
@@ -146,9 +156,12 @@ def test_a_model_without_our_strategy_is_saved_as_before(tmp_path):
 
 def test_one_import_gives_all_parts(tmp_path):
     program = (
-        "import tfdist; tfdist.callbacks.LearningRateWarmup, tfdist.optimizers.LARS, tfdist.data.rampable, tfdist.mixed_precision"
+        "import tfdist; tfdist.callbacks.LearningRateWarmup, tfdist.optimizers.LARS, "
+        "tfdist.data.rampable, tfdist.mixed_precision"
     )
-    subprocess.run([sys.executable, "-c", program], check=True, env=launch_environ(tmp_path), cwd="/")
+    subprocess.run(
+        [sys.executable, "-c", program], check=True, env=launch_environ(tmp_path), cwd="/"
+    )
 
 
 def test_options_without_effect_are_logged(caplog):
@@ -156,7 +169,9 @@ def test_options_without_effect_are_logged(caplog):
     tfdist.HierarchicalStrategy()
     layers = [keras.layers.Dense(2), keras.layers.Dense(1)]
     PipelineModel(keras.Sequential([keras.Input((2,)), *layers]), devices=1, balance="parameters")
-    assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["A pipeline needs two devices"]
+    assert [record.getMessage().partition(":")[0] for record in caplog.records] == [
+        "A pipeline needs two devices"
+    ]
     caplog.clear()
     tfdist.HierarchicalStrategy(compression="fp16")
     assert "compression='fp16' does nothing" in caplog.text

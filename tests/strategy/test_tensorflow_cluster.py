@@ -1,4 +1,6 @@
-"""With TensorFlow's collectives, signals, pauses and lost ranks have the effect that they have on the host path."""
+"""With TensorFlow's collectives, signals, pauses and lost ranks have the effect that they have on
+the host path.
+"""
 
 import contextlib
 import json
@@ -50,7 +52,11 @@ def job(folder, *modes):
             environ = launch_environ(folder) | {COLLECTIVES: "device", "TF_CONFIG": config}
             command = [sys.executable, "-c", SCRIPT, mode]
             ranks.append(
-                stack.enter_context(subprocess.Popen(command, 0, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+                stack.enter_context(
+                    subprocess.Popen(
+                        command, 0, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+                    )
+                )
             )
             stack.callback(ranks[-1].kill)
         step(ranks)

@@ -1,4 +1,6 @@
-"""A complete sync policy in one file: ranks train alone for an epoch, and then continue from the mean of their weights."""
+"""A complete sync policy in one file: ranks train alone for an epoch, and then continue from the
+mean of their weights.
+"""
 
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.state.store import assign

@@ -39,7 +39,12 @@ def test_gradients_come_some_steps_later():
     for sync in (BoundedStaleness(2), BoundedStaleness(3, "delay"), BoundedStaleness(2, "rate")):
         strategy = tfdist.HierarchicalStrategy(sync=sync)
         with strategy.scope():
-            model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+            model = keras.Sequential(
+                [
+                    keras.Input((6,)),
+                    keras.layers.Dense(1, use_bias=False, kernel_initializer="ones"),
+                ]
+            )
             model.compile(keras.optimizers.SGD(0.05), "mse")
         model.fit(x, y, batch_size=8, shuffle=False, verbose=0)  # the last batch has 4 samples
         expected = rule(x, y, np.ones((6, 1)), sync, 8, 0.05)
@@ -51,7 +56,9 @@ def test_the_compensation_is_that_of_the_paper():
     sync = BoundedStaleness(1, "delay")
     gradient, mean_square = sync.correct(np.array([2.0]), np.array([1.5]), np.array([1.0]), None)
     np.testing.assert_allclose([gradient[0], mean_square[0]], [4.0, 4.0], rtol=1e-6)
-    gradient, mean_square = sync.correct(np.array([1.0]), np.array([1.0]), np.array([1.0]), mean_square)
+    gradient, mean_square = sync.correct(
+        np.array([1.0]), np.array([1.0]), np.array([1.0]), mean_square
+    )
     np.testing.assert_allclose([gradient[0], mean_square[0]], [1.0, 3.85], rtol=1e-6)
 
 

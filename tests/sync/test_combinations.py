@@ -1,4 +1,6 @@
-"""Sync policies together with other features, each against the same training without that feature."""
+"""Sync policies together with other features, each against the same training without that
+feature.
+"""
 
 import keras
 import numpy as np
@@ -31,14 +33,19 @@ def scaled(**settings):
 def federated(**settings):
     x, y = some_rows(64)
     parts = (slice(0, 16), slice(16, 48), slice(48, 64))
-    return FederatedAveraging(clients=[tf.data.Dataset.from_tensor_slices((x[p], y[p])).batch(8) for p in parts], **settings)
+    return FederatedAveraging(
+        clients=[tf.data.Dataset.from_tensor_slices((x[p], y[p])).batch(8) for p in parts],
+        **settings,
+    )
 
 
 def with_table():
     """Its table has a sparse gradient, and is large enough to be sharded by rows."""
     indices = keras.layers.Lambda(lambda x: tf.cast(tf.abs(x) * 8, tf.int32), output_shape=(6,))
     table = keras.layers.Embedding(40, 2, embeddings_initializer=init(0))
-    return keras.Sequential([keras.Input((6,)), indices, table, keras.layers.Flatten(), dense(1, 1)])
+    return keras.Sequential(
+        [keras.Input((6,)), indices, table, keras.layers.Flatten(), dense(1, 1)]
+    )
 
 
 def train(sync, optimizer=sgd, build=mlp, *, data=None, callbacks=(), options=None, **settings):
@@ -48,21 +55,38 @@ def train(sync, optimizer=sgd, build=mlp, *, data=None, callbacks=(), options=No
         model = build()
         model.compile(optimizer(), "mse", **settings)
     x, y = data or some_rows(51)
-    given = {} if isinstance(sync, FederatedAveraging) else {"x": x, "y": y, "batch_size": 8, "shuffle": False}
+    given = (
+        {}
+        if isinstance(sync, FederatedAveraging)
+        else {"x": x, "y": y, "batch_size": 8, "shuffle": False}
+    )
     model.fit(**given, epochs=2, verbose=0, callbacks=list(callbacks))
     assert_equal_on_all_ranks(strategy, model.get_weights())
     return model
 
 
 def distance(first, second):
-    return np.max([np.abs(mine - theirs).max() for mine, theirs in zip(first.get_weights(), second.get_weights(), strict=True)])
+    return np.max(
+        [
+            np.abs(mine - theirs).max()
+            for mine, theirs in zip(first.get_weights(), second.get_weights(), strict=True)
+        ]
+    )
 
 
 def train_and_resume(name, *args, callbacks=(), **kwargs):
     """Also checks that resuming in the middle of the second epoch gives the same bits."""
-    saving = [CheckpointAndResume(f"{name} whole", every_steps=3), snapshot(f"{name} whole", name, after_steps=7 + 5)]
+    saving = [
+        CheckpointAndResume(f"{name} whole", every_steps=3),
+        snapshot(f"{name} whole", name, after_steps=7 + 5),
+    ]
     whole = train(*args, callbacks=[*saving, *callbacks], **kwargs)
-    assert distance(whole, train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs)) == 0
+    assert (
+        distance(
+            whole, train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs)
+        )
+        == 0
+    )
     return whole
 
 
@@ -82,7 +106,10 @@ def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_overflows_in_flight_halve_the_loss_scale_once():
-    sync, settings = BoundedStaleness(2, "delay"), {"data": overflowing(0, 8, 16), "options": {"compression": "int8"}}
+    sync, settings = (
+        BoundedStaleness(2, "delay"),
+        {"data": overflowing(0, 8, 16), "options": {"compression": "int8"}},
+    )
     with between_hosts():
         model = train_and_resume("late", sync, lambda: LossScaleOptimizer(sgd(), 64.0), **settings)
     assert (model.optimizer.scale, int(model.optimizer.iterations.numpy())) == (16, 14 - 6)
@@ -93,16 +120,23 @@ def test_a_stale_accumulated_update_is_skipped_as_a_whole():
     sync, (x, y) = BoundedStaleness(1), (each[:48] for each in overflowing(9))
     kernel, velocity, sent = np.ones((6, 1)), 0, np.zeros((6, 1))
     for rows in 2 * list(np.arange(48).reshape(3, 16)):
-        arrived, sent = sent, None if 9 in rows else 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / 16
+        arrived, sent = (
+            sent,
+            None if 9 in rows else 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / 16,
+        )
         if arrived is not None:
             velocity = 0.5 * velocity - 0.1 * arrived
             kernel = kernel + velocity
 
     def linear():
-        return keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        return keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+        )
 
     def check(inner, **settings):
-        model = train(sync, lambda: LossScaleOptimizer(inner(), 64.0), linear, data=(x, y), **settings)
+        model = train(
+            sync, lambda: LossScaleOptimizer(inner(), 64.0), linear, data=(x, y), **settings
+        )
         np.testing.assert_allclose(model.get_weights()[0], kernel, atol=1e-5)
         assert model.optimizer.scale == 16
 
@@ -115,7 +149,8 @@ def test_a_stale_accumulated_update_is_skipped_as_a_whole():
 def test_clients_with_loss_scaling_and_steps_per_execution():
     found = train(federated(proximal=0.5), scaled, steps_per_execution=3, **XLA)
     assert int(found.steps_per_execution) == 2
-    assert found.optimizer.scale == 4 * 2**4  # a client with few steps would never reach a usable scale of its own
+    # A client with few steps would never reach a usable scale of its own.
+    assert found.optimizer.scale == 4 * 2**4
     assert distance(found, train(federated(proximal=0.5))) < 1e-5
 
 
@@ -133,7 +168,13 @@ def test_background_all_reduces_are_compressed():
         late = BoundedStaleness(1)
         assert 0 < distance(train(late, options={"compression": "fp16"}), train(late)) < 1e-3
         sync = DiLoCo(4, fragments=2)
-        assert 0 < distance(train_and_resume("fragments", sync, options={"compression": "int8"}), train(sync)) < 0.01
+        assert (
+            0
+            < distance(
+                train_and_resume("fragments", sync, options={"compression": "int8"}), train(sync)
+            )
+            < 0.01
+        )
 
 
 @on_ranks(Layout(2, 2, "mpi"))
@@ -143,33 +184,57 @@ def test_moving_averages_are_those_of_the_mean_weights():
 
     assert distance(train(LocalSGD(1), averaging, **XLA), train(None, averaging)) < 1e-6
     with between_hosts():
-        train_and_resume("averages", DiLoCo(4), lambda: averaging(scaled), options={"compression": "int8"})
+        train_and_resume(
+            "averages", DiLoCo(4), lambda: averaging(scaled), options={"compression": "int8"}
+        )
 
 
 def pipelined(build=mlp, schedule="gpipe", microbatches=2):
     def pipeline():
-        return PipelineModel(build(), schedule=schedule, microbatches=microbatches, balance="parameters")
+        return PipelineModel(
+            build(), schedule=schedule, microbatches=microbatches, balance="parameters"
+        )
 
     return {"build": pipeline, "options": {"pipelined": True}}
 
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_process_has_a_pipeline():
-    for sync, schedule, rows in ((BoundedStaleness(2), "1f1b", 53), (federated(proximal=0.5), "gpipe", 0)):
-        found = train(sync, scaled, **pipelined(schedule=schedule), data=some_rows(rows), steps_per_execution=2, **XLA)
+    for sync, schedule, rows in (
+        (BoundedStaleness(2), "1f1b", 53),
+        (federated(proximal=0.5), "gpipe", 0),
+    ):
+        found = train(
+            sync,
+            scaled,
+            **pipelined(schedule=schedule),
+            data=some_rows(rows),
+            steps_per_execution=2,
+            **XLA,
+        )
         assert distance(found, train(sync, data=some_rows(rows))) < 1e-5
 
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_rounds_of_a_pipeline_average_its_statistics():
     def normalized():
-        return keras.Sequential([keras.Input((6,)), dense(4, 1), keras.layers.BatchNormalization(momentum=0.5), dense(1, 2)])
+        return keras.Sequential(
+            [
+                keras.Input((6,)),
+                dense(4, 1),
+                keras.layers.BatchNormalization(momentum=0.5),
+                dense(1, 2),
+            ]
+        )
 
-    sync, data = LocalSGD(3, start_step=2), some_rows(49)  # the second rank has no sample of the last batch
+    # The second rank has no sample of the last batch.
+    sync, data = LocalSGD(3, start_step=2), some_rows(49)
     found = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
     expected = train(sync, sgd, normalized, data=data, options={"devices": ["CPU:0"]})
     assert distance(found, expected) < 1e-5
-    np.testing.assert_allclose(found.history.history["loss"], expected.history.history["loss"], rtol=1e-4)
+    np.testing.assert_allclose(
+        found.history.history["loss"], expected.history.history["loss"], rtol=1e-4
+    )
     found.train_on_batch(*some_rows(8))
     assert_equal_on_all_ranks(found.distribute_strategy, found.get_weights())
 
@@ -183,7 +248,9 @@ def test_hosts_shard_their_optimizer_state():
 
     sync, options = DiLoCo(3, scope="hosts"), {"shard_optimizer": "hosts"}
     with between_hosts(ranks_a_host=2):
-        found = train_and_resume("shards", sync, sgd, with_table, options=options, callbacks=[Sharded()])
+        found = train_and_resume(
+            "shards", sync, sgd, with_table, options=options, callbacks=[Sharded()]
+        )
         expected = train(sync, sgd, with_table)
     for mine, theirs in zip(training_variables(found), training_variables(expected), strict=True):
         np.testing.assert_allclose(mine.numpy(), theirs.numpy(), atol=1e-6)
@@ -197,5 +264,11 @@ def test_the_ranks_of_a_host_skip_an_accumulated_batch_together():
         return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
 
     data = tuple(each[:48] for each in overflowing(9))
-    found = train(LocalSGD(3, start_step=1, scope="hosts"), optimizer, data=data, options={"shard_optimizer": "hosts"}, **XLA)
+    found = train(
+        LocalSGD(3, start_step=1, scope="hosts"),
+        optimizer,
+        data=data,
+        options={"shard_optimizer": "hosts"},
+        **XLA,
+    )
     assert distance(found, train(None, optimizer, data=data)) < 1e-5

@@ -1,4 +1,6 @@
-"""Models that have more than one part, and scripts that do more than one `fit`: ranks are synchronized after local steps."""
+"""Models that have more than one part, and scripts that do more than one `fit`: ranks are
+synchronized after local steps.
+"""
 
 import keras
 import numpy as np
@@ -16,7 +18,9 @@ from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD
 
 
 class Pair(keras.Model):
-    """A student with a teacher that follows it, and an optimizer besides the one that `compile` is given."""
+    """A student with a teacher that follows it, and an optimizer besides the one that `compile` is
+    given.
+    """
 
     def __init__(self):
         super().__init__()
@@ -33,7 +37,10 @@ class Pair(keras.Model):
             guess = self.student(x)
             loss = tf.reduce_mean((guess - y) ** 2) + tf.reduce_mean((guess - self.teacher(x)) ** 2)
             other = tf.reduce_mean((self.judge(x) - guess) ** 2)
-        for optimizer, part, value in ((self.optimizer, self.student, loss), (self.second, self.judge, other)):
+        for optimizer, part, value in (
+            (self.optimizer, self.student, loss),
+            (self.second, self.judge, other),
+        ):
             weights = part.trainable_weights
             optimizer.apply_gradients(zip(tape.gradient(value, weights), weights, strict=True))
         for mine, theirs in zip(self.teacher.weights, self.student.weights, strict=True):
@@ -55,7 +62,9 @@ def assert_together(model):
     """They have the same weights, and continue with the same moments."""
     x, y = some_rows()
     for _ in range(3):
-        assert_equal_on_all_ranks(model.distribute_strategy, [weight.numpy() for weight in model.weights])
+        assert_equal_on_all_ranks(
+            model.distribute_strategy, [weight.numpy() for weight in model.weights]
+        )
         model.train_on_batch(x[:8], y[:8])
 
 
@@ -110,8 +119,13 @@ def test_models_that_would_diverge_across_ranks_are_refused():
     with refused(UnsupportedStepError, fingerprints=...):
         model.fit(x, y, batch_size=8, verbose=0)
 
-    clients = [tf.data.Dataset.from_tensor_slices((x[place::4], y[place::4])).batch(4) for place in range(4)]
-    look = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: model.evaluate(x, y, verbose=0))
+    clients = [
+        tf.data.Dataset.from_tensor_slices((x[place::4], y[place::4])).batch(4)
+        for place in range(4)
+    ]
+    look = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: model.evaluate(x, y, verbose=0)
+    )
     with tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=clients)).scope():
         model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
@@ -121,11 +135,16 @@ def test_models_that_would_diverge_across_ranks_are_refused():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_another_policy_resumes_only_at_the_end_of_an_epoch():
-    """Within an epoch, ranks have what only the same way can use; a lower staleness is the same way."""
+    """Within an epoch, ranks have what only the same way can use.
+
+    A lower staleness is the same way.
+    """
 
     def run(sync, epochs, *others, **steps):
         return train(
-            tfdist.HierarchicalStrategy(sync=sync), callbacks=[CheckpointAndResume("saved", **steps), *others], epochs=epochs
+            tfdist.HierarchicalStrategy(sync=sync),
+            callbacks=[CheckpointAndResume("saved", **steps), *others],
+            epochs=epochs,
         )
 
     run(BoundedStaleness(3), 1)

@@ -16,7 +16,17 @@ from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tests.sync.test_combinations import distance, federated, pipelined, sgd, train
-from tests.sync.test_federated_averaging import averaging, BATCH, clients, datasets, ENDS, linear_model, of_keras_3, RATE, rule
+from tests.sync.test_federated_averaging import (
+    averaging,
+    BATCH,
+    clients,
+    datasets,
+    ENDS,
+    linear_model,
+    of_keras_3,
+    RATE,
+    rule,
+)
 from tests.sync.test_local_sgd import some_rows
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.cluster.launch import JOINING
@@ -41,7 +51,14 @@ def test_a_lost_client_drops_out():
     sync = FederatedAveraging(outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5))
     strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
     model = linear_model(strategy)
-    model.fit(*clients()[1 + strategy.rank], batch_size=BATCH, shuffle=False, epochs=3, verbose=0, callbacks=[KillRank1(0, 2)])
+    model.fit(
+        *clients()[1 + strategy.rank],
+        batch_size=BATCH,
+        shuffle=False,
+        epochs=3,
+        verbose=0,
+        callbacks=[KillRank1(0, 2)],
+    )
     np.testing.assert_allclose(model.get_weights()[0], rule(sync, 3, clients()[1:4:2]), atol=1e-5)
 
 
@@ -64,12 +81,30 @@ def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():
 
     model = linear_model(strategy)
     with strategy.scope():
-        model.compile(averaging(RATE), "mse", metrics=[Samples(name="samples")], steps_per_execution=2)
-    callbacks = [CheckpointAndResume("saved", every_steps=2), KillRank1(3, 2), keras.callbacks.LambdaCallback(on_epoch_end=wait)]
-    history = model.fit(epochs=5, verbose=0, callbacks=callbacks, validation_data=some_rows(8), validation_batch_size=8).history
+        model.compile(
+            averaging(RATE), "mse", metrics=[Samples(name="samples")], steps_per_execution=2
+        )
+    callbacks = [
+        CheckpointAndResume("saved", every_steps=2),
+        KillRank1(3, 2),
+        keras.callbacks.LambdaCallback(on_epoch_end=wait),
+    ]
+    history = model.fit(
+        epochs=5,
+        verbose=0,
+        callbacks=callbacks,
+        validation_data=some_rows(8),
+        validation_batch_size=8,
+    ).history
     rounds = [rule(sync, number, clients()) for number in range(1, 6)]
-    np.testing.assert_allclose(model.get_weights()[0], functools.reduce(lambda old, new: 0.6 * old + 0.4 * new, rounds), atol=1e-5)
-    assert history["samples"][-4:] == [2 * np.diff(ENDS)[sample_clients(5, 0.8, 0, number)].sum() for number in range(1, 5)]
+    np.testing.assert_allclose(
+        model.get_weights()[0],
+        functools.reduce(lambda old, new: 0.6 * old + 0.4 * new, rounds),
+        atol=1e-5,
+    )
+    assert history["samples"][-4:] == [
+        2 * np.diff(ENDS)[sample_clients(5, 0.8, 0, number)].sum() for number in range(1, 5)
+    ]
     assert sizes[-4:] == [3, 3, 2, 2]
 
 
@@ -81,20 +116,34 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
 
     whole = train(federated(), optimizer, options={"elastic": True})
     options = {"pipelined": True, "elastic": True, "compression": "fp16"}
-    with mock.patch("tfdist.comm.backends.control_plane.socket", gethostname=lambda: f"host{this_rank()}"):
-        found = train(federated(), optimizer, pipelined()["build"], callbacks=[KillRank1(0, 1)], options=options, jit_compile=True)
+    with mock.patch(
+        "tfdist.comm.backends.control_plane.socket", gethostname=lambda: f"host{this_rank()}"
+    ):
+        found = train(
+            federated(),
+            optimizer,
+            pipelined()["build"],
+            callbacks=[KillRank1(0, 1)],
+            options=options,
+            jit_compile=True,
+        )
     assert distance(found, whole) < 1e-3
 
 
 @of_keras_3
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1, 2)))
 def test_another_rank_is_lost_after_retraining():
-    sync = FederatedAveraging(outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets())
+    sync = FederatedAveraging(
+        outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets()
+    )
     strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
     model = linear_model(strategy)
     with strategy.scope():
         model.compile(model.optimizer, "mse", metrics=[Samples(name="samples")])
     if this_rank() == 2:
         strategy.extended.group.round_barrier = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
-    assert model.fit(epochs=2, verbose=0, callbacks=[KillRank1(0, 1)]).history["samples"] == [40, 40]
+    assert model.fit(epochs=2, verbose=0, callbacks=[KillRank1(0, 1)]).history["samples"] == [
+        40,
+        40,
+    ]
     np.testing.assert_allclose(model.get_weights()[0], rule(sync, 2, clients()), atol=1e-5)

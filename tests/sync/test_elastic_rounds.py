@@ -40,9 +40,13 @@ def train(strategy, epochs, callbacks=(), **settings):
     keras.utils.set_random_seed(0)
     x, y = some_rows(96)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model = keras.Sequential(
+            [keras.Input((8,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")]
+        )
         model.compile(keras.optimizers.SGD(0.05, **settings), "mse")
-    model.fit(x, y, batch_size=12, shuffle=False, epochs=epochs, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        x, y, batch_size=12, shuffle=False, epochs=epochs, verbose=0, callbacks=list(callbacks)
+    )
     return model
 
 
@@ -78,7 +82,9 @@ def test_a_lost_rank_costs_its_local_steps_only():
     model = train(strategy, 1, [Death()])
     assert strategy.size == 2
     np.testing.assert_allclose(model.get_weights()[0], rule(*some_rows(96), (2, 1, 2)), atol=1e-5)
-    assert model.metrics[0].count.numpy() == 2 * 8 * counts[0], "the metrics lack a survivor's samples"
+    assert model.metrics[0].count.numpy() == 2 * 8 * counts[0], (
+        "the metrics lack a survivor's samples"
+    )
 
 
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
@@ -86,7 +92,10 @@ def test_workers_join_between_rounds():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(4), elastic=True)
     model = train(strategy, 16, [Slow()])
     assert strategy.size == 3
-    assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(v.numpy() for v in strategy.extended.runner.sync.variables())])
+    assert_equal_on_all_ranks(
+        strategy,
+        [*model.get_weights(), *(v.numpy() for v in strategy.extended.runner.sync.variables())],
+    )
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
@@ -127,7 +136,9 @@ def test_a_worker_joins_after_the_start_step():
 
 
 class MidRoundChurn(Churn):
-    """Kills rank 1 within a round, and records the kernel before and after each step of the last epoch."""
+    """Kills rank 1 within a round, and records the kernel before and after each step of the last
+    epoch.
+    """
 
     def __init__(self):
         super().__init__()
@@ -171,18 +182,25 @@ def train_with_churn(sync, callbacks=(), jit=False, **options):
 
 
 def assert_little_is_lost(model):
-    expected = sum(-0.1 * (1 - 0.5 ** (32 - step)) * gradient(BATCHES[step % 8]) for step in range(32))
+    expected = sum(
+        -0.1 * (1 - 0.5 ** (32 - step)) * gradient(BATCHES[step % 8]) for step in range(32)
+    )
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=0.1)
 
 
 def check_hosts(callbacks=(), **options):
-    sync, callbacks = LocalSGD(4, scope="hosts"), [*callbacks, CheckpointAndResume("saved", every_steps=3)]
+    sync, callbacks = (
+        LocalSGD(4, scope="hosts"),
+        [*callbacks, CheckpointAndResume("saved", every_steps=3)],
+    )
     strategy, churn = train_with_churn(sync, callbacks, most=4, per_host=2, **options)
     assert_little_is_lost(churn.model)
     rows = BATCHES[:, :4] if strategy.rank == 0 else BATCHES[:, 4:]
     for step in range(1, 8):
         np.testing.assert_allclose(churn.applied(step), gradient(rows[step]), atol=1e-5)
-    np.testing.assert_array_equal(*strategy.extended.group.all_gather_stacked(np.array(churn.after))[1:])
+    np.testing.assert_array_equal(
+        *strategy.extended.group.all_gather_stacked(np.array(churn.after))[1:]
+    )
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
@@ -194,8 +212,14 @@ def test_the_ranks_of_a_host_step_together_again():
 def test_a_host_replaces_a_lost_shard_with_that_of_another():
     class Sharded(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
-            held = [placement_of(each.value).is_whole for each in self.model.optimizer.inner_optimizer.momentums]
-            assert epoch < 3 or held == {0: [True, True], 2: [True, False], 3: [False, True]}[this_rank()]
+            held = [
+                placement_of(each.value).is_whole
+                for each in self.model.optimizer.inner_optimizer.momentums
+            ]
+            assert (
+                epoch < 3
+                or held == {0: [True, True], 2: [True, False], 3: [False, True]}[this_rank()]
+            )
 
     check_hosts([Sharded()], jit=True, shard_optimizer="hosts")
 
@@ -203,7 +227,9 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
 @on_ranks(JOB)
 def test_fragments_stream_again():
     sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
-    _, churn = train_with_churn(sync, [CheckpointAndResume("saved", every_steps=3)], compression="int8")
+    _, churn = train_with_churn(
+        sync, [CheckpointAndResume("saved", every_steps=3)], compression="int8"
+    )
     assert_little_is_lost(churn.model)
     assert churn.sizes[-20] == 3, "the worker has not joined within the epoch"
     sent = churn.after[1]  # after two steps; its mean is applied after four
@@ -212,7 +238,9 @@ def test_fragments_stream_again():
 
 
 def stale_rule(arrived, reconfigured_at):
-    """Two survivors train alone in the third epoch; `arrived` says which of them still get the sum of its first step."""
+    """Two survivors train alone in the third epoch; `arrived` says which of them still get the sum
+    of its first step.
+    """
 
     def steps(kernel, velocity, batches):
         for late in [0, *map(gradient, batches[:-1])]:  # the last is in flight, and dropped
@@ -222,14 +250,20 @@ def stale_rule(arrived, reconfigured_at):
 
     joined, ends = steps(0, 0, [*BATCHES, *BATCHES]), []
     for place, has_arrived in zip((0, -1), arrived, strict=True):
-        own = [np.split(rows, 3 if step < reconfigured_at else 2)[place] for step, rows in enumerate(BATCHES)]
+        own = [
+            np.split(rows, 3 if step < reconfigured_at else 2)[place]
+            for step, rows in enumerate(BATCHES)
+        ]
         ends.append(steps(*joined, [BATCHES[0] if has_arrived else own[0], *own[1:]]))
     return steps((ends[0][0] + ends[1][0]) / 2, ends[0][1], BATCHES)[0]
 
 
 def check_stale(reconfigured_at=8, **options):
     _, churn = train_with_churn(BoundedStaleness(1), **options)
-    possible = [stale_rule(arrived, reconfigured_at) for arrived in itertools.product([False, True], repeat=2)]
+    possible = [
+        stale_rule(arrived, reconfigured_at)
+        for arrived in itertools.product([False, True], repeat=2)
+    ]
     assert min(np.abs(churn.after[-1] - kernel).max() for kernel in possible) < 1e-5
     for step in range(1, 8):
         np.testing.assert_allclose(churn.applied(step), gradient(BATCHES[step - 1]), atol=1e-5)
@@ -237,7 +271,9 @@ def check_stale(reconfigured_at=8, **options):
 
 @on_ranks(JOB)
 def test_stale_gradients_are_those_of_all_ranks_again():
-    check_stale(reconfigured_at=3, jit=True, callbacks=[CheckpointAndResume("saved", every_steps=3)])
+    check_stale(
+        reconfigured_at=3, jit=True, callbacks=[CheckpointAndResume("saved", every_steps=3)]
+    )
 
 
 @on_ranks(JOB)
@@ -248,7 +284,9 @@ def test_stale_gradients_under_horovod():
 
 @on_ranks(Layout(4, 1, "tensorflow"), timeout_s=70)
 def test_a_rank_misses_the_end_of_any_operation():
-    """Every seventh fails on one rank after the others have committed it: checks, rounds, repairs and parts of checkpoints."""
+    """Every seventh fails on one rank after the others have committed it: checks, rounds, repairs
+    and parts of checkpoints.
+    """
     run, numbers = Retrier._run, itertools.count(1)
 
     def run_and_miss(self, operation):
@@ -271,19 +309,26 @@ def test_a_rank_misses_the_end_of_any_operation():
     epochs = keras.callbacks.LambdaCallback(
         on_epoch_begin=lambda epoch, _: is_training.append(1) if epoch < 5 else is_training.clear()
     )
-    hosts, best = LocalSGD(4, scope="hosts", fragments=2), np.linalg.lstsq(*some_rows(96), rcond=None)[0]
+    hosts, best = (
+        LocalSGD(4, scope="hosts", fragments=2),
+        np.linalg.lstsq(*some_rows(96), rcond=None)[0],
+    )
     for sync, options in ((BoundedStaleness(1), {}), (hosts, {"shard_optimizer": "hosts"})):
         strategy = distribute(most=4, per_host=2, sync=sync, elastic=True, **options)
         saving = CheckpointAndResume(type(sync).__name__, every_steps=5)
         model = train(strategy, 6, [epochs, saving], momentum=0.1)
         assert strategy.extended.runner.recovery.counters()["regroup_s"] > 0
-        assert_equal_on_all_ranks(strategy, [*model.get_weights(), *(each.numpy() for each in model.optimizer.variables)])
+        assert_equal_on_all_ranks(
+            strategy, [*model.get_weights(), *(each.numpy() for each in model.optimizer.variables)]
+        )
         np.testing.assert_allclose(model.get_weights()[0], best, atol=0.05)
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_a_checkpoint_between_a_loss_and_the_end_of_the_round_resumes():
-    strategy = distribute(per_host=2, sync=LocalSGD(8, scope="hosts"), elastic=True, shard_optimizer="hosts")
+    strategy = distribute(
+        per_host=2, sync=LocalSGD(8, scope="hosts"), elastic=True, shard_optimizer="hosts"
+    )
     die = before_batch(0, 2, lambda: this_rank() == 0 and os.kill(os.getpid(), signal.SIGKILL))
     saving = [CheckpointAndResume("whole", every_steps=4), snapshot("whole", "part", after_steps=6)]
     whole = train(strategy, 2, [die, *saving], momentum=0.5)

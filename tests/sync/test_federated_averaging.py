@@ -30,7 +30,9 @@ ENDS = [0, 6, 10, 21, 25, 40]
 """Where the samples of each of five clients begin and end."""
 
 
-of_keras_3 = pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 takes simulated clients only")
+of_keras_3 = pytest.mark.skipif(
+    keras.__version__ < "3", reason="Keras 2 takes simulated clients only"
+)
 
 
 def clients():
@@ -44,17 +46,25 @@ def datasets():
 
 def linear_model(strategy, optimizer=None):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+        )
         model.compile(optimizer or keras.optimizers.SGD(RATE, momentum=0.9), "mse")
     return model
 
 
 def rule(sync, rounds, data):
-    """The rule in NumPy, for a mean squared error without a bias; clients use momentum, as does the server."""
+    """The rule in NumPy, for a mean squared error without a bias; clients use momentum, as does the
+    server.
+    """
     kernel, velocity = np.ones((6, 1)), np.zeros((6, 1))
     for number in range(rounds):
-        chosen = [data[client] for client in sample_clients(len(data), sync.fraction, sync.seed, number)]
-        change = sum(len(x) * (kernel - _train(kernel, x, y, sync)) for x, y in chosen) / sum(len(x) for x, _ in chosen)
+        chosen = [
+            data[client] for client in sample_clients(len(data), sync.fraction, sync.seed, number)
+        ]
+        change = sum(len(x) * (kernel - _train(kernel, x, y, sync)) for x, y in chosen) / sum(
+            len(x) for x, _ in chosen
+        )
         velocity = 0.5 * velocity + change
         kernel = kernel - velocity
     return kernel
@@ -65,7 +75,9 @@ def _train(kernel, x, y, sync):
     for _ in range(sync.local_epochs):
         for begin in range(0, len(x), BATCH):
             inputs, targets = x[begin : begin + BATCH], y[begin : begin + BATCH]
-            gradient = 2 * inputs.T @ (inputs @ own - targets) / len(inputs) + sync.proximal * (own - kernel)
+            gradient = 2 * inputs.T @ (inputs @ own - targets) / len(inputs) + sync.proximal * (
+                own - kernel
+            )
             velocity = 0.9 * velocity - RATE * gradient
             own = own + velocity
     return own
@@ -75,9 +87,13 @@ def _train(kernel, x, y, sync):
 def test_simulated_clients_train_by_the_rule():
     """With three ranks, one has no client in each round."""
     outer = keras.optimizers.SGD(1.0, momentum=0.5)
-    sync = FederatedAveraging(local_epochs=2, fraction=0.4, proximal=0.1, outer_optimizer=outer, clients=datasets())
+    sync = FederatedAveraging(
+        local_epochs=2, fraction=0.4, proximal=0.1, outer_optimizer=outer, clients=datasets()
+    )
     model = linear_model(tfdist.HierarchicalStrategy(sync=sync))
-    history = model.fit(epochs=4, verbose=0, validation_data=some_rows(8), validation_batch_size=8).history
+    history = model.fit(
+        epochs=4, verbose=0, validation_data=some_rows(8), validation_batch_size=8
+    ).history
     np.testing.assert_allclose(model.get_weights()[0], rule(sync, 4, clients()), atol=1e-5)
     assert len(history["loss"]) == len(history["val_loss"]) == 4
     assert np.isfinite(history["loss"]).all()
@@ -122,7 +138,9 @@ def test_an_interrupted_round_is_repeated():
     strategy = None
 
     def run(folder, *others):
-        sync = FederatedAveraging(fraction=0.8, outer_optimizer=keras.optimizers.Adam(0.1), clients=datasets())
+        sync = FederatedAveraging(
+            fraction=0.8, outer_optimizer=keras.optimizers.Adam(0.1), clients=datasets()
+        )
         nonlocal strategy
         strategy = tfdist.HierarchicalStrategy(sync=sync)
         model = linear_model(strategy)
@@ -139,7 +157,14 @@ def check_each_client_may_weigh_its_classes():
     strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging())
     model, (x, _) = linear_model(strategy), clients()[strategy.rank]
     weights = {0: 1.0, 1: 2.0 + strategy.rank}
-    model.fit(x, np.ones(len(x)), batch_size=BATCH, class_weight=weights, validation_data=some_rows(8), verbose=0)
+    model.fit(
+        x,
+        np.ones(len(x)),
+        batch_size=BATCH,
+        class_weight=weights,
+        validation_data=some_rows(8),
+        verbose=0,
+    )
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
@@ -153,7 +178,9 @@ def test_clients_are_sampled_each_round_and_balanced_by_steps():
     rounds = [sample_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
     assert all(len(set(drawn)) == 3 for drawn in rounds)
     assert len({client for drawn in rounds for client in drawn}) == 10
-    assert sample_clients(10, 0.01, seed=0, round_number=0) == sample_clients(10, 0.1, seed=0, round_number=0)
+    assert sample_clients(10, 0.01, seed=0, round_number=0) == sample_clients(
+        10, 0.1, seed=0, round_number=0
+    )
     assert sample_clients(10, 0.3, seed=1, round_number=0) != rounds[0]
     assert assign_clients({3: 1, 4: 1}, size=3) == [[3], [4], []]
     assert assign_clients({0: 4, 1: 3, 2: 3, 3: 2}, size=2) == [[0, 3], [1, 2]]
@@ -172,13 +199,19 @@ def test_bad_arguments():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_class_weights_and_refused_arguments():
-    with contextlib.nullcontext() if keras.__version__ >= "3" else refused(UnsupportedError, keras=keras.__version__):
+    with (
+        contextlib.nullcontext()
+        if keras.__version__ >= "3"
+        else refused(UnsupportedError, keras=keras.__version__)
+    ):
         check_each_client_may_weigh_its_classes()
     check_what_needs_common_steps_is_refused()
 
 
 def shuffled_datasets():
-    a, b, c, d, e = (tf.data.Dataset.from_tensor_slices(rows).shuffle(16, seed=1) for rows in clients())
+    a, b, c, d, e = (
+        tf.data.Dataset.from_tensor_slices(rows).shuffle(16, seed=1) for rows in clients()
+    )
     return [
         a.batch(2),
         b.repeat(2).batch(2),
@@ -191,7 +224,11 @@ def shuffled_datasets():
 @pytest.mark.parametrize("local_epochs", [1, 2])
 def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_epochs):
     def last_rounds(first):
-        sync, number, orders = FederatedAveraging(local_epochs, 0.8, clients=shuffled_datasets()), [0], []
+        sync, number, orders = (
+            FederatedAveraging(local_epochs, 0.8, clients=shuffled_datasets()),
+            [0],
+            [],
+        )
         source = ClientInput(sync, sync.clients[0], lambda: number[0])
         for number[0] in range(first, 5):
             source.begin_reading(source.clients())
@@ -209,10 +246,24 @@ def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, *
     strategy = tfdist.HierarchicalStrategy(sync=sync)
     with strategy.scope():
         dropout = [keras.layers.Dropout(0.2, seed=1)] if drops and keras.__version__ >= "3" else []
-        model = keras.Sequential([keras.Input((6,)), *dropout, keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
-        model.compile(optimizer() if optimizer else keras.optimizers.SGD(0.01, momentum=0.5), "mse", **settings)
+        model = keras.Sequential(
+            [
+                keras.Input((6,)),
+                *dropout,
+                keras.layers.Dense(1, use_bias=False, kernel_initializer="ones"),
+            ]
+        )
+        model.compile(
+            optimizer() if optimizer else keras.optimizers.SGD(0.01, momentum=0.5),
+            "mse",
+            **settings,
+        )
     history = model.fit(
-        None if is_simulated else data[strategy.rank], epochs=4, shuffle=False, verbose=0, callbacks=list(callbacks)
+        None if is_simulated else data[strategy.rank],
+        epochs=4,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
     )
     return np.append(model.get_weights()[0], history.history["loss"][-1])
 
@@ -221,9 +272,15 @@ def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, *
 def test_shuffled_clients_resume_exactly():
     """Between rounds; and within one, after a rank has finished a simulated client."""
     steps = []
-    note = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda step, logs: steps.append(step))
-    for is_simulated, step in ((True, 10), (False, 4)) if keras.__version__ >= "3" else ((True, 10),):
-        train = functools.partial(train_shuffled, is_simulated=is_simulated, drops=True, optimizer=averaging)
+    note = keras.callbacks.LambdaCallback(
+        on_train_batch_begin=lambda step, logs: steps.append(step)
+    )
+    for is_simulated, step in (
+        ((True, 10), (False, 4)) if keras.__version__ >= "3" else ((True, 10),)
+    ):
+        train = functools.partial(
+            train_shuffled, is_simulated=is_simulated, drops=True, optimizer=averaging
+        )
         for stop in (Stop(2, 1), Stop(3, step)):
             with pytest.raises(InterruptedError):
                 train(CheckpointAndResume(str(step), every_steps=step), stop)
@@ -243,9 +300,17 @@ def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
         keras.utils.set_random_seed(1)
         strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging(2))
         with strategy.scope():
-            model = keras.Sequential([keras.Input((6,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)])
+            model = keras.Sequential(
+                [keras.Input((6,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)]
+            )
             model.compile(keras.optimizers.SGD(0.01, 0.5, gradient_accumulation_steps=2), "mse")
-        model.fit(*clients()[4 * strategy.rank], batch_size=BATCH, epochs=2, verbose=0, callbacks=list(callbacks))
+        model.fit(
+            *clients()[4 * strategy.rank],
+            batch_size=BATCH,
+            epochs=2,
+            verbose=0,
+            callbacks=list(callbacks),
+        )
         return model.get_weights()
 
     with mock.patch("tfdist.callbacks.checkpoint_and_resume._log") as log:
@@ -253,14 +318,21 @@ def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
     assert log.warning.call_count == this_rank()  # rank 0 has 4 steps, and rank 1 has 8
     if this_rank() == 0:
         pathlib.Path("saved/epoch-000002.tfdist").unlink()
-        assert [each.name for each in pathlib.Path("saved").glob("*01-step*.tfdist")] == ["epoch-000001-step-00000002.tfdist"]
+        assert [each.name for each in pathlib.Path("saved").glob("*01-step*.tfdist")] == [
+            "epoch-000001-step-00000002.tfdist"
+        ]
     np.testing.assert_equal(train(CheckpointAndResume("saved")), whole)
 
 
 def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):
     decay = keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.9 * rate)
-    with pytest.raises(InterruptedError), mock.patch.object(ClientInput, "checksum", return_value=0):
-        train_shuffled(CheckpointAndResume(tmp_path, every_steps=10), decay, Stop(3, 10), optimizer=averaging)
+    with (
+        pytest.raises(InterruptedError),
+        mock.patch.object(ClientInput, "checksum", return_value=0),
+    ):
+        train_shuffled(
+            CheckpointAndResume(tmp_path, every_steps=10), decay, Stop(3, 10), optimizer=averaging
+        )
     resumed = train_shuffled(CheckpointAndResume(tmp_path), decay, optimizer=averaging)
     np.testing.assert_array_equal(resumed, train_shuffled(decay, optimizer=averaging))
 
@@ -271,12 +343,19 @@ def averaging(rate=0.01, **settings):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_moving_average_is_that_of_the_rounds():
-    sync = FederatedAveraging(fraction=0.6, outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets())
+    sync = FederatedAveraging(
+        fraction=0.6, outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5), clients=datasets()
+    )
     strategy = tfdist.HierarchicalStrategy(sync=sync)
     with strategy.scope():
         model = linear_model(strategy, LossScaleOptimizer(averaging(RATE), 4.0))
     model.fit(epochs=3, verbose=0)
-    rounds = [rule(sync, number, clients()) for number in range(keras.__version__ >= "3", 4)]  # Keras 2 counts the initial weights
-    np.testing.assert_allclose(model.get_weights()[0], functools.reduce(lambda old, new: 0.6 * old + 0.4 * new, rounds), atol=1e-5)
+    # Keras 2 counts the initial weights.
+    rounds = [rule(sync, number, clients()) for number in range(keras.__version__ >= "3", 4)]
+    np.testing.assert_allclose(
+        model.get_weights()[0],
+        functools.reduce(lambda old, new: 0.6 * old + 0.4 * new, rounds),
+        atol=1e-5,
+    )
     with strategy.scope(), refused(UnsupportedError, ema_overwrite_frequency=2):
         linear_model(strategy, averaging(ema_overwrite_frequency=2)).fit(verbose=0)

@@ -13,7 +13,9 @@ from tfdist.sync import DiLoCo, LocalSGD
 
 
 def rule(x, y, weights, ranks, rate, momentum):
-    """Two weights, each sent every four steps, two steps after the other; 8 samples a step for each rank."""
+    """Two weights, each sent every four steps, two steps after the other; 8 samples a step for each
+    rank.
+    """
     own, start = [[*weights] for _ in range(ranks)], [*weights]
     velocity, sent, last = [np.zeros_like(weight) for weight in weights], None, [0, 0]
 
@@ -48,7 +50,9 @@ def test_fragments_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=4, fragments=2))
     x, y = some_rows(11 * 8 * strategy.size)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, kernel_initializer="ones")]
+        )
         model.compile(keras.optimizers.SGD(0.05), "mse")
     model.fit(x, y, batch_size=8 * strategy.size, shuffle=False, verbose=0)
     expected = rule(x, y, [np.ones((6, 1)), np.zeros(1)], strategy.size, 0.05, 0.9)

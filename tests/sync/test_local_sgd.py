@@ -1,4 +1,6 @@
-"""Local SGD: the ranks' weights are those of the rule, and in the identity setting those of one process."""
+"""Local SGD: the ranks' weights are those of the rule, and in the identity setting those of one
+process.
+"""
 
 import contextlib
 import os
@@ -19,7 +21,12 @@ from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
-LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
+LAYOUTS = (
+    Layout(2, 1, "mpi"),
+    Layout(2, 2, "mpi"),
+    Layout(2, 1, "horovod"),
+    Layout(2, 2, "horovod"),
+)
 METRICS = ("accuracy", "AUC")
 
 
@@ -28,11 +35,19 @@ def some_rows(count=50):
     return x, (x.sum(1, keepdims=True) > 0).astype("float32")
 
 
-def train(strategy=None, optimizer=lambda: keras.optimizers.SGD(0.1), callbacks=(), epochs=3, metrics=()):
-    """The last batch has two samples, so that ranks, or replicas, have other numbers of them; with metrics, it is validated too."""
+def train(
+    strategy=None, optimizer=lambda: keras.optimizers.SGD(0.1), callbacks=(), epochs=3, metrics=()
+):
+    """The last batch has two samples, so that ranks, or replicas, have other numbers of them; with
+    metrics, it is validated too.
+    """
     keras.utils.set_random_seed(0)
     with (strategy or tf.distribute.get_strategy()).scope():
-        layers = [keras.Input((6,)), keras.layers.Dense(5, activation="tanh"), keras.layers.Dense(1, activation="sigmoid")]
+        layers = [
+            keras.Input((6,)),
+            keras.layers.Dense(5, activation="tanh"),
+            keras.layers.Dense(1, activation="sigmoid"),
+        ]
         model = keras.Sequential(layers)
         model.compile(optimizer(), "binary_crossentropy", metrics=list(metrics))
     x, y = some_rows()
@@ -48,12 +63,17 @@ def test_averaging_after_each_step_matches_synchronous_training():
     for sync, metrics in ((LocalSGD(1), METRICS), (LocalSGD(1, start_step=8), ())):
         _, found = train(tfdist.HierarchicalStrategy(sync=sync), metrics=metrics)
         # The weights come first; where nothing is measured, they are all, but for the loss.
-        for mine, theirs in zip(found, expected if metrics else expected[:4] + found[4:], strict=True):
+        for mine, theirs in zip(
+            found, expected if metrics else expected[:4] + found[4:], strict=True
+        ):
             np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
 def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
-    """The rule in NumPy, for a mean squared error without a bias; returns the weights, and how often ranks exchanged."""
+    """The rule in NumPy, for a mean squared error without a bias.
+
+    Returns the weights, and how often ranks exchanged.
+    """
     velocity, exchanges = np.zeros_like(kernel), 0
     batches = [slice(begin, begin + batch_size) for begin in range(0, len(x), batch_size)]
     for first in range(0, len(batches), every_steps):
@@ -61,7 +81,12 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
         for rank_parts in parts:
             own = kernel.copy()
             for batch in batches[first : first + every_steps]:
-                rows = np.concatenate([np.array_split(np.arange(batch_size), sum(map(len, parts)))[part] for part in rank_parts])
+                rows = np.concatenate(
+                    [
+                        np.array_split(np.arange(batch_size), sum(map(len, parts)))[part]
+                        for part in rank_parts
+                    ]
+                )
                 inputs, targets = x[batch][rows], y[batch][rows]
                 own -= rate * 2 * inputs.T @ (inputs @ own - targets) / len(rows)
             ends.append(own)
@@ -77,12 +102,17 @@ def test_rounds_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=3))
     x, y = some_rows(96)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+        )
         model.compile(keras.optimizers.SGD(0.05), "mse")
     barriers, barrier = [], strategy.extended.group.round_barrier
-    strategy.extended.group.round_barrier = lambda purpose, rows: barriers.append(purpose()) or barrier(purpose, rows)
+    strategy.extended.group.round_barrier = lambda purpose, rows: (
+        barriers.append(purpose()) or barrier(purpose, rows)
+    )
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
-    parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)  # a rank's samples lie side by side
+    # A rank's samples lie side by side.
+    parts = np.arange(strategy.topology.num_replicas).reshape(strategy.size, -1)
     expected, exchanges = rule(x, y, np.ones((6, 1)), parts, 3, 12, 0.05, 0.9)
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
     assert len(barriers) == exchanges == 3
@@ -90,7 +120,9 @@ def test_rounds_are_those_of_the_rule():
 
 
 def check_run_in_parts(sync, optimizer=lambda: keras.optimizers.Adam(0.01)):
-    """A run that resumes from the middle of the second epoch gives the bits of an uninterrupted one."""
+    """A run that resumes from the middle of the second epoch gives the bits of an uninterrupted
+    one.
+    """
 
     def run(folder, *others):
         strategy = tfdist.HierarchicalStrategy(sync=sync)
@@ -124,7 +156,9 @@ def test_hosts_train_alone():
         strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=3, scope="hosts"))
     x, y = some_rows(96)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+        )
         model.compile(keras.optimizers.SGD(0.05), "mse")
     model.fit(x, y, batch_size=12, shuffle=False, verbose=0)
     expected, _ = rule(x, y, np.ones((6, 1)), [[0, 1], [2, 3]], 3, 12, 0.05, 0.9)
@@ -150,7 +184,10 @@ def test_what_needs_all_ranks_in_every_step_is_refused():
     with refused(IncompatibleFeaturesError, dgc="DGC"):
         train(strategy, lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
     with refused(IncompatibleFeaturesError, dgc="DGC"):
-        train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(1)), lambda: tfdist.optimizers.DGC(0.1, dense_below=1))
+        train(
+            tfdist.HierarchicalStrategy(sync=BoundedStaleness(1)),
+            lambda: tfdist.optimizers.DGC(0.1, dense_below=1),
+        )
 
 
 def test_bad_arguments():

@@ -36,7 +36,9 @@ def test_a_policy_is_refused_until_it_is_registered_and_then_trains():
         monkeypatch.setitem(POLICIES, EpochAveraging, EpochAveragingPolicy)
         strategy = tfdist.HierarchicalStrategy(sync=EpochAveraging(shrink=0.9))
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
+        )
         model.compile(keras.optimizers.SGD(0.05), "mse")
     x, y = some_rows(32)
     model.fit(x, y, batch_size=8, epochs=3, shuffle=False, verbose=0)

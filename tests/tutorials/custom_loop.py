@@ -1,4 +1,6 @@
-"""A loop of one's own: losses divided by the global batch size, metrics, checkpoints (tensorflow.org, "Custom training")."""
+"""A loop of one's own: losses divided by the global batch size, metrics, checkpoints
+(tensorflow.org, "Custom training").
+"""
 
 import tempfile
 
@@ -14,16 +16,22 @@ def train(strategy):
     images = rng.normal(size=(50, 8, 8, 1)).astype("float32")
     labels = (images.mean((1, 2, 3)) > 0).astype("int64")
     dataset = tf.data.Dataset.from_tensor_slices((images, labels))
-    train_batches = strategy.experimental_distribute_dataset(dataset.shuffle(50, seed=1).batch(BATCH))
+    train_batches = strategy.experimental_distribute_dataset(
+        dataset.shuffle(50, seed=1).batch(BATCH)
+    )
     test_batches = strategy.experimental_distribute_dataset(dataset.take(20).batch(BATCH))
     with strategy.scope():
-        loss_of_rows = keras.losses.SparseCategoricalCrossentropy(from_logits=True, reduction="none")
+        loss_of_rows = keras.losses.SparseCategoricalCrossentropy(
+            from_logits=True, reduction="none"
+        )
         test_loss = keras.metrics.Mean()
         accuracy = keras.metrics.SparseCategoricalAccuracy()
         model = keras.Sequential(
             [
                 keras.Input((8, 8, 1)),
-                keras.layers.Conv2D(4, 3, activation="tanh", kernel_initializer=keras.initializers.GlorotUniform(1)),
+                keras.layers.Conv2D(
+                    4, 3, activation="tanh", kernel_initializer=keras.initializers.GlorotUniform(1)
+                ),
                 keras.layers.MaxPooling2D(),
                 keras.layers.Flatten(),
                 keras.layers.Dense(2, kernel_initializer=keras.initializers.GlorotUniform(2)),
@@ -48,7 +56,9 @@ def train(strategy):
 
     @tf.function
     def distributed_train_step(batch):
-        return strategy.reduce(tf.distribute.ReduceOp.SUM, strategy.run(train_step, args=(batch,)), axis=None)
+        return strategy.reduce(
+            tf.distribute.ReduceOp.SUM, strategy.run(train_step, args=(batch,)), axis=None
+        )
 
     @tf.function
     def distributed_test_step(batch):

@@ -1,4 +1,6 @@
-"""A `train_step` and a `test_step` with weights of rows and metrics of one's own (keras.io, "Customizing what happens in fit")."""
+"""A `train_step` and a `test_step` with weights of rows and metrics of one's own (keras.io,
+"Customizing what happens in fit").
+"""
 
 import keras
 import numpy as np
@@ -39,10 +41,14 @@ def train(strategy):
     y = x.sum(1, keepdims=True)
     with strategy.scope():
         inputs = keras.Input((5,))
-        outputs = keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(1))(inputs)
+        outputs = keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(1))(
+            inputs
+        )
         model = CustomModel(inputs, outputs)
         model.compile(optimizer=keras.optimizers.RMSprop(0.02))
-    history = model.fit(x, y, sample_weight=weights, batch_size=8, epochs=3, shuffle=False, verbose=0).history
+    history = model.fit(
+        x, y, sample_weight=weights, batch_size=8, epochs=3, shuffle=False, verbose=0
+    ).history
     return [
         history["loss"],
         history["mae"],

@@ -1,4 +1,6 @@
-"""A student that learns from a teacher, by a loss of one's own (keras.io, "Knowledge distillation")."""
+"""A student that learns from a teacher, by a loss of one's own (keras.io, "Knowledge
+distillation").
+"""
 
 import keras
 import numpy as np
@@ -9,7 +11,9 @@ def classifier(width, seed):
     return keras.Sequential(
         [
             keras.Input((6,)),
-            keras.layers.Dense(width, activation="relu", kernel_initializer=keras.initializers.GlorotUniform(seed)),
+            keras.layers.Dense(
+                width, activation="relu", kernel_initializer=keras.initializers.GlorotUniform(seed)
+            ),
             keras.layers.Dense(3, kernel_initializer=keras.initializers.GlorotUniform(seed + 1)),
         ]
     )
@@ -29,7 +33,9 @@ class Distiller(keras.Model):
             distillation_loss = keras.losses.KLDivergence()(soft, tf.nn.softmax(logits / 3.0)) * 9.0
             loss = 0.1 * student_loss + 0.9 * distillation_loss
         gradients = tape.gradient(loss, self.student.trainable_variables)
-        self.optimizer.apply_gradients(zip(gradients, self.student.trainable_variables, strict=True))
+        self.optimizer.apply_gradients(
+            zip(gradients, self.student.trainable_variables, strict=True)
+        )
         return {"student_loss": student_loss, "distillation_loss": distillation_loss}
 
     def call(self, x):

@@ -1,4 +1,6 @@
-"""`fit` with callbacks, the best weights loaded again (tensorflow.org, "Distributed training with Keras")."""
+"""`fit` with callbacks, the best weights loaded again (tensorflow.org, "Distributed training with
+Keras").
+"""
 
 import os
 
@@ -12,7 +14,8 @@ def train(strategy):
     x = rng.normal(size=(70, 6)).astype("float32")
     y = (x[:, 0] + x[:, 1] ** 2 > 0.5).astype("int64")
     batch_size = 4 * strategy.num_replicas_in_sync
-    batch_size = 16 if batch_size <= 16 else batch_size  # the tutorial's grows; one process is to see the same batches
+    # The tutorial's grows; one process is to see the same batches.
+    batch_size = 16 if batch_size <= 16 else batch_size
     data = tf.data.Dataset.from_tensor_slices((x, y))
     train_data = data.take(50).cache().shuffle(50, seed=3).batch(batch_size)
     test_data = data.skip(50).batch(batch_size)
@@ -20,7 +23,9 @@ def train(strategy):
         model = keras.Sequential(
             [
                 keras.Input((6,)),
-                keras.layers.Dense(12, activation="tanh", kernel_initializer=keras.initializers.GlorotUniform(1)),
+                keras.layers.Dense(
+                    12, activation="tanh", kernel_initializer=keras.initializers.GlorotUniform(1)
+                ),
                 keras.layers.Dense(2, kernel_initializer=keras.initializers.GlorotUniform(2)),
             ]
         )
@@ -31,12 +36,16 @@ def train(strategy):
         )
     path = os.path.join(os.getcwd(), "best.weights.h5")
     callbacks = [
-        keras.callbacks.ModelCheckpoint(path, save_weights_only=True, save_best_only=True, monitor="val_loss"),
+        keras.callbacks.ModelCheckpoint(
+            path, save_weights_only=True, save_best_only=True, monitor="val_loss"
+        ),
         keras.callbacks.ModelCheckpoint("best.keras", save_best_only=True, monitor="val_accuracy"),
         keras.callbacks.LearningRateScheduler(lambda epoch: 0.02 if epoch < 2 else 0.002),
         keras.callbacks.EarlyStopping("val_loss", patience=2),
     ]
-    history = model.fit(train_data, epochs=5, validation_data=test_data, callbacks=callbacks, verbose=0).history
+    history = model.fit(
+        train_data, epochs=5, validation_data=test_data, callbacks=callbacks, verbose=0
+    ).history
     model.load_weights(path)
     return [
         history["loss"],

@@ -1,4 +1,6 @@
-"""Two models, two optimizers and one step (tensorflow.org, "Deep convolutional generative adversarial network")."""
+"""Two models, two optimizers and one step (tensorflow.org, "Deep convolutional generative
+adversarial network").
+"""
 
 import keras
 import numpy as np
@@ -13,8 +15,13 @@ def init(seed):
 
 def train(strategy):
     rng = np.random.default_rng(3)
-    images, noise = rng.normal(size=(36, 12)).astype("float32"), rng.normal(size=(36, 4)).astype("float32")
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.from_tensor_slices((images, noise)).batch(BATCH))
+    images, noise = (
+        rng.normal(size=(36, 12)).astype("float32"),
+        rng.normal(size=(36, 4)).astype("float32"),
+    )
+    dataset = strategy.experimental_distribute_dataset(
+        tf.data.Dataset.from_tensor_slices((images, noise)).batch(BATCH)
+    )
     with strategy.scope():
         cross_entropy = keras.losses.BinaryCrossentropy(from_logits=True, reduction="none")
         generator = keras.Sequential(
@@ -33,7 +40,10 @@ def train(strategy):
                 keras.layers.Dense(1, kernel_initializer=init(4)),
             ]
         )
-        generator_optimizer, discriminator_optimizer = keras.optimizers.Adam(1e-2), keras.optimizers.Adam(1e-2)
+        generator_optimizer, discriminator_optimizer = (
+            keras.optimizers.Adam(1e-2),
+            keras.optimizers.Adam(1e-2),
+        )
 
     def mean(losses):
         return tf.nn.compute_average_loss(losses, global_batch_size=BATCH)
@@ -41,10 +51,15 @@ def train(strategy):
     def train_step(real, seeds):
         with tf.GradientTape() as of_generator, tf.GradientTape() as of_discriminator:
             fake = generator(seeds, training=True)
-            real_output, fake_output = discriminator(real, training=True), discriminator(fake, training=True)
+            real_output, fake_output = (
+                discriminator(real, training=True),
+                discriminator(fake, training=True),
+            )
             generator_loss = mean(cross_entropy(tf.ones_like(fake_output), fake_output))
             real_loss = mean(cross_entropy(tf.ones_like(real_output), real_output))
-            discriminator_loss = real_loss + mean(cross_entropy(tf.zeros_like(fake_output), fake_output))
+            discriminator_loss = real_loss + mean(
+                cross_entropy(tf.zeros_like(fake_output), fake_output)
+            )
         for tape, loss, model, optimizer in (
             (of_generator, generator_loss, generator, generator_optimizer),
             (of_discriminator, discriminator_loss, discriminator, discriminator_optimizer),

@@ -1,4 +1,6 @@
-"""Workers that go on after a stop, with steps of an endless dataset (tensorflow.org, "Multi-worker training with Keras")."""
+"""Workers that go on after a stop, with steps of an endless dataset (tensorflow.org, "Multi-worker
+training with Keras").
+"""
 
 import os
 import tempfile
@@ -20,15 +22,27 @@ def train(strategy):
             model = keras.Sequential(
                 [
                     keras.Input((6, 6, 1)),
-                    keras.layers.Conv2D(3, 3, activation="relu", kernel_initializer=keras.initializers.GlorotUniform(1)),
+                    keras.layers.Conv2D(
+                        3,
+                        3,
+                        activation="relu",
+                        kernel_initializer=keras.initializers.GlorotUniform(1),
+                    ),
                     keras.layers.Flatten(),
                     keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(2)),
                 ]
             )
             model.compile(keras.optimizers.SGD(0.01), "mse")
         backup = keras.callbacks.BackupAndRestore(folder, delete_checkpoint=False)
-        return model.fit(dataset, epochs=epochs, steps_per_epoch=5, callbacks=[backup], verbose=0), model
+        return model.fit(
+            dataset, epochs=epochs, steps_per_epoch=5, callbacks=[backup], verbose=0
+        ), model
 
     first, _ = start(2)
     second, model = start(4)
-    return [first.history["loss"], second.epoch, len(second.history["loss"]), model.optimizer.iterations.numpy()]
+    return [
+        first.history["loss"],
+        second.epoch,
+        len(second.history["loss"]),
+        model.optimizer.iterations.numpy(),
+    ]

@@ -1,4 +1,6 @@
-"""A loss beside its parts, a step as the guide to `fit` first has it, and a layer with a loss for each row (keras.io)."""
+"""A loss beside its parts, a step as the guide to `fit` first has it, and a layer with a loss for
+each row (keras.io).
+"""
 
 import keras
 import numpy as np
@@ -22,7 +24,12 @@ class Parts(keras.Model):
             distance, size = tf.reduce_mean((outputs - y) ** 2), tf.reduce_mean(outputs**2)
             loss = distance + 0.1 * size
         change(self, tape, loss)
-        return {"loss": loss, "distance": distance, "size": size, "rate": self.optimizer.learning_rate}
+        return {
+            "loss": loss,
+            "distance": distance,
+            "size": size,
+            "rate": self.optimizer.learning_rate,
+        }
 
 
 class OfTheGuide(keras.Model):
@@ -39,14 +46,17 @@ class OfTheGuide(keras.Model):
 
 class Endpoint(keras.layers.Layer):
     def build(self, shape):
-        self.table = self.add_weight(shape=(4, 2), initializer="ones")  # as many rows as one of two replicas has
+        # As many rows as one of two replicas has.
+        self.table = self.add_weight(shape=(4, 2), initializer="ones")
 
     def call(self, inputs):
         self.add_loss(0.03 * tf.square(self.table))
         self.add_loss(0.05 * tf.reduce_sum(tf.square(self.table), 1))
-        self.add_loss(0.02 * tf.square(self.table + tf.random.normal((4, 2), stddev=1e-9)))  # of weights that are sampled
+        # Of weights that are sampled.
+        self.add_loss(0.02 * tf.square(self.table + tf.random.normal((4, 2), stddev=1e-9)))
         self.add_loss(0.1 * tf.reduce_sum(inputs**2, 1, keepdims=True))
-        self.add_loss(0.01 * tf.reduce_mean(tf.concat([inputs, inputs**2, inputs**3], 1), 0))  # one for each column
+        # One for each column.
+        self.add_loss(0.01 * tf.reduce_mean(tf.concat([inputs, inputs**2, inputs**3], 1), 0))
         self.add_loss(0.02 * tf.concat([inputs**2, inputs], 1))  # several for each row
         return inputs
 
@@ -56,12 +66,20 @@ def train(strategy):
     x = rng.normal(size=(44, 5)).astype("float32")
     data = tf.data.Dataset.from_tensor_slices((x, x.sum(1, keepdims=True))).batch(8)
     found = []
-    for cls, endpoint in ((Parts, None), *([(OfTheGuide, None), (keras.Model, Endpoint)] if KERAS_3 else [])):
+    for cls, endpoint in (
+        (Parts, None),
+        *([(OfTheGuide, None), (keras.Model, Endpoint)] if KERAS_3 else []),
+    ):
         with strategy.scope():
             inputs = keras.Input((5,))
-            outputs = keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(1))(inputs)
+            outputs = keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(1))(
+                inputs
+            )
             model = cls(inputs, outputs if endpoint is None else endpoint()(outputs))
-            model.compile(keras.optimizers.SGD(0.02), **({} if cls is Parts else {"loss": "mse", "metrics": ["mae"]}))
+            model.compile(
+                keras.optimizers.SGD(0.02),
+                **({} if cls is Parts else {"loss": "mse", "metrics": ["mae"]}),
+            )
         history = model.fit(data, epochs=2, shuffle=False, verbose=0).history
         found += [*(history[name] for name in sorted(history)), model.get_weights()]
     return found

@@ -1,4 +1,6 @@
-"""Three pictures a row, near and far, through one network (keras.io, "Image similarity estimation using a Siamese network")."""
+"""Three pictures a row, near and far, through one network (keras.io, "Image similarity estimation
+using a Siamese network").
+"""
 
 import keras
 import numpy as np
@@ -13,14 +15,18 @@ class Siamese(keras.Model):
 
     def call(self, inputs):
         anchor, positive, negative = (self.embedding(each) for each in inputs)
-        return tf.reduce_sum((anchor - positive) ** 2, -1), tf.reduce_sum((anchor - negative) ** 2, -1)
+        return tf.reduce_sum((anchor - positive) ** 2, -1), tf.reduce_sum(
+            (anchor - negative) ** 2, -1
+        )
 
     def train_step(self, data):
         with tf.GradientTape() as tape:
             near, far = self(data)
             loss = tf.maximum(near - far + self.margin, 0.0)
         gradients = tape.gradient(loss, self.embedding.trainable_weights)
-        self.optimizer.apply_gradients(zip(gradients, self.embedding.trainable_weights, strict=True))
+        self.optimizer.apply_gradients(
+            zip(gradients, self.embedding.trainable_weights, strict=True)
+        )
         self.loss_tracker.update_state(loss)
         return {"loss": self.loss_tracker.result()}
 
@@ -35,7 +41,10 @@ def train(strategy):
     dataset = tf.data.Dataset.zip(tuple(map(tf.data.Dataset.from_tensor_slices, rows))).batch(8)
     with strategy.scope():
         embedding = keras.Sequential(
-            [keras.Input((6,)), keras.layers.Dense(4, kernel_initializer=keras.initializers.GlorotUniform(1))]
+            [
+                keras.Input((6,)),
+                keras.layers.Dense(4, kernel_initializer=keras.initializers.GlorotUniform(1)),
+            ]
         )
         model = Siamese(embedding)
         model.compile(optimizer=keras.optimizers.SGD(0.01))

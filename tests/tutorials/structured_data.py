@@ -1,4 +1,6 @@
-"""Columns of words and numbers, by layers that learn their tables first (keras.io, "Structured data classification")."""
+"""Columns of words and numbers, by layers that learn their tables first (keras.io, "Structured data
+classification").
+"""
 
 import keras
 import numpy as np
@@ -25,10 +27,18 @@ def train(strategy):
             "kind": keras.Input((1,), name="kind", dtype="string"),
             "level": keras.Input((1,), name="level", dtype="int64"),
         }
-        x = keras.layers.Concatenate()([normalization(inputs["age"]), lookup(inputs["kind"]), category(inputs["level"])])
-        x = keras.layers.Dense(6, activation="relu", kernel_initializer=keras.initializers.GlorotUniform(1))(x)
-        outputs = keras.layers.Dense(1, activation="sigmoid", kernel_initializer=keras.initializers.GlorotUniform(2))(x)
+        x = keras.layers.Concatenate()(
+            [normalization(inputs["age"]), lookup(inputs["kind"]), category(inputs["level"])]
+        )
+        x = keras.layers.Dense(
+            6, activation="relu", kernel_initializer=keras.initializers.GlorotUniform(1)
+        )(x)
+        outputs = keras.layers.Dense(
+            1, activation="sigmoid", kernel_initializer=keras.initializers.GlorotUniform(2)
+        )(x)
         model = keras.Model(inputs, outputs)
-        model.compile(keras.optimizers.Adam(0.01), "binary_crossentropy", metrics=[keras.metrics.AUC()])
+        model.compile(
+            keras.optimizers.Adam(0.01), "binary_crossentropy", metrics=[keras.metrics.AUC()]
+        )
     history = model.fit(dataset, epochs=3, class_weight={0: 1.0, 1: 3.0}, verbose=0).history
     return [history["loss"], model.predict(dataset.take(1), verbose=0).sum()]

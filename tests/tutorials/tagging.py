@@ -1,4 +1,6 @@
-"""A label a word, of which padding counts for nothing (keras.io, "Named entity recognition", "Masking and padding")."""
+"""A label a word, of which padding counts for nothing (keras.io, "Named entity recognition",
+"Masking and padding").
+"""
 
 import keras
 import numpy as np
@@ -16,12 +18,19 @@ def train(strategy):
         model = keras.Sequential(
             [
                 keras.Input((6,), dtype="int64"),
-                keras.layers.Embedding(10, 5, mask_zero=True, embeddings_initializer=keras.initializers.RandomUniform(seed=1)),
+                keras.layers.Embedding(
+                    10,
+                    5,
+                    mask_zero=True,
+                    embeddings_initializer=keras.initializers.RandomUniform(seed=1),
+                ),
                 keras.layers.Dense(3, kernel_initializer=keras.initializers.GlorotUniform(2)),
             ]
         )
         model.compile(
-            keras.optimizers.SGD(0.5), keras.losses.SparseCategoricalCrossentropy(from_logits=True), weighted_metrics=["accuracy"]
+            keras.optimizers.SGD(0.5),
+            keras.losses.SparseCategoricalCrossentropy(from_logits=True),
+            weighted_metrics=["accuracy"],
         )
     dataset = tf.data.Dataset.from_tensor_slices((words, labels)).batch(8)
     history = model.fit(dataset, epochs=3, verbose=0).history

@@ -27,7 +27,9 @@ def run(program, strategy):
 def assert_as_one_process(*names):
     for name in names:
         program = importlib.import_module(f"tests.tutorials.{name}")
-        expected = once(("tutorial", name), lambda program=program: run(program, tf.distribute.get_strategy()))
+        expected = once(
+            ("tutorial", name), lambda program=program: run(program, tf.distribute.get_strategy())
+        )
         found = run(program, tfdist.HierarchicalStrategy())
         assert len(found) == len(expected), name
         for mine, other in zip(found, expected, strict=True):

@@ -1,4 +1,6 @@
-"""Windows of a series, forecast by a recurrent network (tensorflow.org, "Time series forecasting")."""
+"""Windows of a series, forecast by a recurrent network (tensorflow.org, "Time series
+forecasting").
+"""
 
 import keras
 import numpy as np
@@ -21,7 +23,11 @@ def train(strategy):
                 keras.layers.Dense(1, kernel_initializer=keras.initializers.GlorotUniform(3)),
             ]
         )
-        model.compile(keras.optimizers.Adam(0.02), keras.losses.MeanSquaredError(), metrics=[keras.metrics.MeanAbsoluteError()])
+        model.compile(
+            keras.optimizers.Adam(0.02),
+            keras.losses.MeanSquaredError(),
+            metrics=[keras.metrics.MeanAbsoluteError()],
+        )
     stop = keras.callbacks.EarlyStopping(monitor="loss", patience=2, mode="min")
     history = model.fit(windows, epochs=4, callbacks=[stop], verbose=0).history
     return [history["loss"], history["mean_absolute_error"], model.get_weights()]

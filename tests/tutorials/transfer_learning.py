@@ -30,11 +30,18 @@ def train(strategy):
         model = keras.Model(inputs, outputs)
         loss = keras.losses.BinaryCrossentropy(from_logits=True)
         model.compile(keras.optimizers.Adam(0.02), loss, metrics=[keras.metrics.BinaryAccuracy()])
-    first = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history["loss"]
+    first = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history[
+        "loss"
+    ]
     base.trainable = True
-    if keras.__version__.startswith("3.15"):  # it overrides `training=False`, and each replica would have batch statistics
+    # It overrides `training=False`, and each replica would have batch statistics.
+    if keras.__version__.startswith("3.15"):
         base.layers[1].trainable = False
     with strategy.scope():
-        model.compile(keras.optimizers.Adam(1e-3), keras.losses.BinaryCrossentropy(from_logits=True))
-    second = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history["loss"]
+        model.compile(
+            keras.optimizers.Adam(1e-3), keras.losses.BinaryCrossentropy(from_logits=True)
+        )
+    second = model.fit(images, labels, batch_size=12, epochs=2, shuffle=False, verbose=0).history[
+        "loss"
+    ]
     return [first, second, model.get_weights()]

@@ -25,11 +25,21 @@ class Traces(list):
 
     def segments(self, trace=None):
         chosen = self if trace is None else [self[trace]]
-        return {name: function for functions in chosen for name, function in functions.items() if "segment" in name}
+        return {
+            name: function
+            for functions in chosen
+            for name, function in functions.items()
+            if "segment" in name
+        }
 
     def uncompiled(self):
         """The types of all operations outside of segments."""
-        outer = [function for functions in self for name, function in functions.items() if "segment" not in name]
+        outer = [
+            function
+            for functions in self
+            for name, function in functions.items()
+            if "segment" not in name
+        ]
         return {node.op for function in outer for node in function.node_def}
 
 
@@ -53,7 +63,12 @@ def dense(width=8, cls=keras.Model):
 def recurrent():
     layers = keras.layers
     return keras.Sequential(
-        [keras.Input((5,), dtype="int32"), layers.Embedding(20, 4), layers.SimpleRNN(4), layers.Dense(3, "softmax")]
+        [
+            keras.Input((5,), dtype="int32"),
+            layers.Embedding(20, 4),
+            layers.SimpleRNN(4),
+            layers.Dense(3, "softmax"),
+        ]
     )
 
 
@@ -69,8 +84,18 @@ class TwoOptimizers(keras.Model):
         for optimizer, layer in ((self.optimizer, self.layers[1]), (self.second, self.layers[2])):
             with tf.GradientTape() as tape:
                 losses = keras.losses.sparse_categorical_crossentropy(y, self(x))
-                loss = tf.reduce_mean(losses) if layer is self.layers[1] else tf.reduce_sum(losses) / BATCH
-            optimizer.apply_gradients(zip(tape.gradient(loss, layer.trainable_weights), layer.trainable_weights, strict=True))
+                loss = (
+                    tf.reduce_mean(losses)
+                    if layer is self.layers[1]
+                    else tf.reduce_sum(losses) / BATCH
+                )
+            optimizer.apply_gradients(
+                zip(
+                    tape.gradient(loss, layer.trainable_weights),
+                    layer.trainable_weights,
+                    strict=True,
+                )
+            )
         return {"last": loss}
 
 
@@ -81,7 +106,11 @@ PROGRAMS = {
     "loss scaling": lambda: (dense(), tfdist.mixed_precision.LossScaleOptimizer(ours.LARS(0.5)), X),
     "accumulation": lambda: (dense(), ours.GradientAccumulation(SGD(0.1), 2), X),
     "embedding and loop": lambda: (recurrent(), SGD(0.1), TOKENS),
-    "scaled embedding": lambda: (recurrent(), tfdist.mixed_precision.LossScaleOptimizer(SGD(0.1)), TOKENS),
+    "scaled embedding": lambda: (
+        recurrent(),
+        tfdist.mixed_precision.LossScaleOptimizer(SGD(0.1)),
+        TOKENS,
+    ),
     "large": lambda: (dense(2048), keras.optimizers.Adam(0.001, epsilon=1e-3), X),
 }
 
@@ -92,12 +121,24 @@ def train(name, jit_compile, *, evaluates=False, **kwargs):
     model, optimizer, x = PROGRAMS[name]()
     rng = np.random.default_rng(0)
     model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
-    model.compile(optimizer, loss=LOSS, metrics=["accuracy"] if evaluates else None, jit_compile=jit_compile, **kwargs)
-    collect = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: gc.collect())  # the step must own all that it calls
-    history = model.fit(x, Y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=[collect]).history
+    model.compile(
+        optimizer,
+        loss=LOSS,
+        metrics=["accuracy"] if evaluates else None,
+        jit_compile=jit_compile,
+        **kwargs,
+    )
+    # The step must own all that it calls.
+    collect = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: gc.collect())
+    history = model.fit(
+        x, Y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=[collect]
+    ).history
     found = [*model.get_weights(), *(history[key] for key in sorted(history))]
     if evaluates:
-        found += [model.evaluate(x, Y, batch_size=BATCH, verbose=0), model.predict(x, batch_size=BATCH, verbose=0)]
+        found += [
+            model.evaluate(x, Y, batch_size=BATCH, verbose=0),
+            model.predict(x, batch_size=BATCH, verbose=0),
+        ]
     return found
 
 

@@ -12,7 +12,17 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.xla.programs import assert_compiled_and_equal, BATCH, dense, expected, LOSS, recording, train, X, Y
+from tests.xla.programs import (
+    assert_compiled_and_equal,
+    BATCH,
+    dense,
+    expected,
+    LOSS,
+    recording,
+    train,
+    X,
+    Y,
+)
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import copies, unwrap
 
@@ -30,16 +40,28 @@ def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):
         model, rng = dense(width), np.random.default_rng(0)
         model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
         model.compile(optimizer(), loss=LOSS, jit_compile=jit_compile)
-    model.fit(X[:16], Y[:16], batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks))
+    model.fit(
+        X[:16],
+        Y[:16],
+        batch_size=BATCH,
+        epochs=2,
+        shuffle=False,
+        verbose=0,
+        callbacks=list(callbacks),
+    )
     return np.concatenate([each.ravel() for each in model.get_weights()])
 
 
-def assert_as_uncompiled(strategy, optimizer=lambda: keras.optimizers.SGD(0.1, 0.9), atol=1e-5, **kwargs):
+def assert_as_uncompiled(
+    strategy, optimizer=lambda: keras.optimizers.SGD(0.1, 0.9), atol=1e-5, **kwargs
+):
     with recording() as traces:
         compiled = weights_of(strategy, optimizer, True, **kwargs)
     assert traces.segments()
     assert "TanhGrad" not in traces.uncompiled()
-    np.testing.assert_allclose(compiled, weights_of(strategy, optimizer, False, **kwargs), atol=atol)
+    np.testing.assert_allclose(
+        compiled, weights_of(strategy, optimizer, False, **kwargs), atol=atol
+    )
     return traces
 
 
@@ -58,7 +80,8 @@ class NoisySGD(tfdist.optimizers.LARS):
 @on_ranks(Layout(1, 2))
 def test_devices_keep_equal_weights():
     strategy = tfdist.HierarchicalStrategy()
-    assert_compiled_and_equal(strategy, "scaled embedding")  # its branch spans the devices, and takes slices
+    # Its branch spans the devices, and takes slices.
+    assert_compiled_and_equal(strategy, "scaled embedding")
     with strategy.scope():
         model = dense()
         model.compile(NoisySGD(0.1), loss=LOSS, jit_compile=True)
@@ -77,16 +100,29 @@ def test_custom_steps_branches_and_loops():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
     def ends_of_backward(traces):
-        """For each segment of the first trace, whether it has the gradients of the last layer and of the first."""
-        types = [{node.op for node in function.node_def} for function in traces.segments(0).values()]
-        return [("SparseSoftmaxCrossEntropyWithLogits" in each, "TanhGrad" in each) for each in types if "MatMul" in each]
+        """For each segment of the first trace, whether it has the gradients of the last layer and
+        of the first.
+        """
+        types = [
+            {node.op for node in function.node_def} for function in traces.segments(0).values()
+        ]
+        return [
+            ("SparseSoftmaxCrossEntropyWithLogits" in each, "TanhGrad" in each)
+            for each in types
+            if "MatMul" in each
+        ]
 
     one_host = assert_compiled_and_equal(tfdist.HierarchicalStrategy(fusion_bytes=2**15), "large")
     assert ends_of_backward(one_host) == [(True, True)]
-    if keras.__version__.startswith("3.15."):  # it reads batches inside the graph, so one trace takes any batch size
+    # It reads batches inside the graph, so one trace takes any batch size.
+    if keras.__version__.startswith("3.15."):
         assert len(one_host) == 1
     elif KERAS_3:  # Keras 2 reads them there too
-        (update,) = (name for name, each in one_host.segments(0).items() if "Sqrt" in {node.op for node in each.node_def})
+        (update,) = (
+            name
+            for name, each in one_host.segments(0).items()
+            if "Sqrt" in {node.op for node in each.node_def}
+        )
         assert len(one_host) == 2
         assert update in one_host[1], "the short last batch compiles the update again"
     two_hosts = assert_compiled_and_equal(on_two_hosts(fusion_bytes=2**15), "large")
@@ -95,19 +131,25 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_compression_and_sharding():
-    assert_as_uncompiled(on_two_hosts(compression="int8"), width=2048, atol=1e-3)  # a rounding may fall the other way
+    # A rounding may fall the other way.
+    assert_as_uncompiled(on_two_hosts(compression="int8"), width=2048, atol=1e-3)
     assert_as_uncompiled(tfdist.HierarchicalStrategy(shard_optimizer=True))
     sparse = assert_as_uncompiled(
-        tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.DGC(0.1, sparsity=0.9, rampup=(), dense_below=1)
+        tfdist.HierarchicalStrategy(),
+        lambda: tfdist.optimizers.DGC(0.1, sparsity=0.9, rampup=(), dense_below=1),
     )
-    assert "TopKV2" not in {node.op for function in sparse.segments().values() for node in function.node_def}
+    assert "TopKV2" not in {
+        node.op for function in sparse.segments().values() for node in function.node_def
+    }
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_methods_that_call_the_host():
     late = tfdist.sync.BoundedStaleness(1)
     assert_as_uncompiled(tfdist.HierarchicalStrategy(sync=late))
-    assert_as_uncompiled(tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.KFAC(0.1), atol=1e-4)
+    assert_as_uncompiled(
+        tfdist.HierarchicalStrategy(), lambda: tfdist.optimizers.KFAC(0.1), atol=1e-4
+    )
 
 
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
@@ -122,7 +164,9 @@ def test_a_lost_rank():
         begin(self, batch, logs)
 
     with strategy.scope(), recording() as traces:
-        with mock.patch.object(keras.callbacks.CallbackList, "on_train_batch_begin", die_in_the_second_step):
+        with mock.patch.object(
+            keras.callbacks.CallbackList, "on_train_batch_begin", die_in_the_second_step
+        ):
             found = train("clipped Adam", True)
     assert strategy.size == 1
     assert "TanhGrad" not in traces.uncompiled()

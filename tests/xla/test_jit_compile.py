@@ -20,7 +20,9 @@ from tfdist.xla.rewriting import LEADING_SEGMENT
 from tfdist.xla.scopes import outside_xla
 
 if keras.__version__ < "3":
-    pytest.skip("Keras 2 has no 'auto', and compiles a single replica itself", allow_module_level=True)
+    pytest.skip(
+        "Keras 2 has no 'auto', and compiles a single replica itself", allow_module_level=True
+    )
 
 
 class CallsPython(keras.layers.Layer):
@@ -43,7 +45,13 @@ def gpu(monkeypatch):
 
 def calling_python(strategy, **options):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(3, "softmax", kernel_initializer="ones")])
+        model = keras.Sequential(
+            [
+                keras.Input((6,)),
+                CallsPython(),
+                keras.layers.Dense(3, "softmax", kernel_initializer="ones"),
+            ]
+        )
         model.compile("sgd", LOSS, **options)
     return model
 
@@ -95,7 +103,9 @@ class Loops(keras.layers.Layer):
 
 def test_auto_falls_back_from_an_unbounded_loop_and_stays_auto_when_saved(strategy, gpu, tmp_path):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(3), Loops(), keras.layers.Softmax()])
+        model = keras.Sequential(
+            [keras.Input((6,)), keras.layers.Dense(3), Loops(), keras.layers.Softmax()]
+        )
         model.compile("sgd", LOSS)
         model.save(tmp_path / "model.keras")
         loaded = keras.models.load_model(tmp_path / "model.keras", {"Loops": Loops})
@@ -119,7 +129,9 @@ def test_shapes_that_depend_on_values_stay_out_of_segments(strategy):
 
 
 def of_computed_shape(y_true, y_pred):
-    return tf.reduce_sum(tf.square(y_pred) * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1)
+    return tf.reduce_sum(
+        tf.square(y_pred) * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1
+    )
 
 
 def test_a_failure_of_the_compiler_names_the_remedy(strategy):
@@ -134,13 +146,27 @@ def test_a_failure_of_the_compiler_names_the_remedy(strategy):
 def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
     strategy, found = tfdist.HierarchicalStrategy(), []
     for setting in ("auto", False):
-        with strategy.scope(), mock.patch.object(jit_compile, "has_accelerator", return_value=True), recording() as traces:
+        with (
+            strategy.scope(),
+            mock.patch.object(jit_compile, "has_accelerator", return_value=True),
+            recording() as traces,
+        ):
             keras.utils.set_random_seed(0)
             model = dense()
             model.compile("sgd", of_computed_shape, jit_compile=setting)
-            history = model.fit(X[:16], Y[:16], batch_size=8, epochs=2, shuffle=False, verbose=0).history
+            history = model.fit(
+                X[:16], Y[:16], batch_size=8, epochs=2, shuffle=False, verbose=0
+            ).history
         assert len(traces) == (setting == "auto")
-        found.append(np.concatenate([*map(np.ravel, model.get_weights()), history["loss"], [int(model.optimizer.iterations)]]))
+        found.append(
+            np.concatenate(
+                [
+                    *map(np.ravel, model.get_weights()),
+                    history["loss"],
+                    [int(model.optimizer.iterations)],
+                ]
+            )
+        )
     np.testing.assert_allclose(*found, atol=1e-6)
 
 
@@ -159,7 +185,9 @@ def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
         model.train_on_batch(X, Y)
     repeats = {}
     for name, function in traces.segments().items():
-        error = tf.errors.InvalidArgumentError(None, None, f"tf2xla conversion failed while converting {name}")
+        error = tf.errors.InvalidArgumentError(
+            None, None, f"tf2xla conversion failed while converting {name}"
+        )
         is_update = any(node.op == "AssignSubVariableOp" for node in function.node_def)
         repeats[is_update] = is_compiler_failure(error, is_harmless=True)
     assert repeats == {False: True, True: False}
@@ -168,7 +196,9 @@ def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
 def test_auto_repeats_only_the_first_step():
     def step(batch):
         if batch:
-            raise tf.errors.InvalidArgumentError(None, None, f"tf2xla conversion failed while converting {LEADING_SEGMENT}")
+            raise tf.errors.InvalidArgumentError(
+                None, None, f"tf2xla conversion failed while converting {LEADING_SEGMENT}"
+            )
         return "compiled"
 
     def results(*batches):

@@ -20,7 +20,10 @@ def test_compiled_stages_train_as_uncompiled_ones():
     for schedule, recompute in (("gpipe", True), ("spectrain", False)):
         found = []
         for is_compiled in (True, False):
-            model = compiled(PipelineModel(chain(), 2, schedule, balance=[2, 2], recompute=recompute), jit_compile=is_compiled)
+            model = compiled(
+                PipelineModel(chain(), 2, schedule, balance=[2, 2], recompute=recompute),
+                jit_compile=is_compiled,
+            )
             with recording() as traces:
                 fit(model, data)
             assert bool(traces.segments()) == is_compiled
@@ -34,7 +37,10 @@ def test_compiled_stages_train_as_uncompiled_ones():
 def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
     from tests.xla.test_jit_compile import CallsPython
 
-    objects, calls_python = chain(), keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")])
+    objects, calls_python = (
+        chain(),
+        keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")]),
+    )
     with mock.patch.object(jit_compile, "has_accelerator", return_value=True):
         with mock.patch.object(notices, "notice") as notice:
             fit(compiled(PipelineModel(calls_python, 2, balance=[1, 1])), some_data(rows=16))

@@ -1,4 +1,6 @@
-"""The call context: which Keras method (`fit`, `evaluate`, ...) is running, and with which arguments."""
+"""The call context: which Keras method (`fit`, `evaluate`, ...) is running, and with which
+arguments.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,13 @@ from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
-_REPLICA_API = {"num_replicas_in_sync", "compute_average_loss", "scale_regularization_loss", "replica_id_in_sync_group", "topology"}
+_REPLICA_API = {
+    "num_replicas_in_sync",
+    "compute_average_loss",
+    "scale_regularization_loss",
+    "replica_id_in_sync_group",
+    "topology",
+}
 
 
 class Call:
@@ -25,20 +33,28 @@ class Call:
 
     Attributes:
         is_silenced: Whether its progress bar is off because another rank shows one.
-        epochs: Its epoch iterator; None until Keras has created it, and in methods that take a single batch.
+        epochs: Its epoch iterator; None until Keras has created it, and in methods that take a
+            single batch.
         callbacks: Keras's list of all callbacks; None until Keras has created it.
     """
 
-    def __init__(self, method: str, model: keras.Model, arguments: MutableMapping[str, Any]) -> None:
+    def __init__(
+        self, method: str, model: keras.Model, arguments: MutableMapping[str, Any]
+    ) -> None:
         self.method, self.model, self.arguments = method, model, arguments
         self.epochs: Any = None
         self.is_silenced = False
         given = arguments.get("callbacks")
-        self.callbacks: keras.callbacks.CallbackList = given if isinstance(given, keras.callbacks.CallbackList) else None
+        self.callbacks: keras.callbacks.CallbackList = (
+            given if isinstance(given, keras.callbacks.CallbackList) else None
+        )
 
 
-# `tf.distribute` tells a strategy neither the model nor the arguments, so they cannot be passed down.
-_running: contextvars.ContextVar[Call | None] = contextvars.ContextVar("tfdist_running", default=None)
+# `tf.distribute` tells a strategy neither the model nor the arguments, so they cannot be passed
+# down.
+_running: contextvars.ContextVar[Call | None] = contextvars.ContextVar(
+    "tfdist_running", default=None
+)
 
 
 def current_call() -> Call | None:
@@ -70,8 +86,9 @@ def within(call: Call) -> Iterator[None]:
 def _find_call() -> Call | None:
     """Finds a call on the stack that began before `patch_model_methods`, or that is not Keras's.
 
-    In `model.fit(x, callbacks=[LearningRateScaling(64)])`, Python looks up `fit` before it creates the callback, which installs the
-    patch. And a model may override `fit` with a custom training loop.
+    In `model.fit(x, callbacks=[LearningRateScaling(64)])`, Python looks up `fit` before it creates
+    the callback, which installs the patch. And a model may override `fit` with a custom training
+    loop.
     """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -79,8 +96,16 @@ def _find_call() -> Call | None:
         if frame.f_code.co_name in METHODS and isinstance(given.get("self"), keras.Model):
             call = Call(frame.f_code.co_name, given["self"], given)
             call.epochs = given.get("epoch_iterator", given.get("data_handler"))
-            if call.method == "fit" and call.callbacks and not call.epochs and is_keras_module(frame.f_globals["__name__"]):
-                message = "Cannot find the epoch iterator of `fit` in this version of Keras: create the callbacks before the call."
+            if (
+                call.method == "fit"
+                and call.callbacks
+                and not call.epochs
+                and is_keras_module(frame.f_globals["__name__"])
+            ):
+                message = (
+                    "Cannot find the epoch iterator of `fit` in this version of Keras: create "
+                    "the callbacks before the call."
+                )
                 raise UsageError(message, keras=keras.__version__)
             return call
         frame = frame.f_back
@@ -88,14 +113,18 @@ def _find_call() -> Call | None:
 
 
 def record_epoch_iterator(epochs: object) -> None:
-    """Gives the running call its epoch iterator: the first that it creates, since `fit` creates another one for validation."""
+    """Gives the running call its epoch iterator: the first that it creates, since `fit` creates
+    another one for validation.
+    """
     call = _running.get()
     if call is not None and call.epochs is None:
         call.epochs = epochs
 
 
 def is_trained_on(call: Call | None) -> bool:
-    """Whether the dataset that is being prepared is the training data of `fit`, and not its validation data."""
+    """Whether the dataset that is being prepared is the training data of `fit`, and not its
+    validation data.
+    """
     return call is not None and call.method == "fit" and call.epochs is None
 
 
@@ -107,26 +136,42 @@ def passes_whole_batch(call: Call | None) -> bool:
 def forbids_reading_ahead(call: Call | None) -> bool:
     """Whether prefetching would lose batches: a Python generator or iterator yields each one once.
 
-    The same holds for a `PyDataset` that continues across epochs: its workers are stopped between two, and must not be read.
+    The same holds for a `PyDataset` that continues across epochs: its workers are stopped between
+    two, and must not be read.
     """
     if call is None:
         return False
     given = call.arguments
     kind, x = getattr(keras.utils, "PyDataset", keras.utils.Sequence), given.get("x")
-    continues = isinstance(x, kind) and bool(given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None)
-    return continues or any(isinstance(each, Iterator) and not isinstance(each, kind) for each in (x, given.get("validation_data")))
+    continues = isinstance(x, kind) and bool(
+        given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None
+    )
+    return continues or any(
+        isinstance(each, Iterator) and not isinstance(each, kind)
+        for each in (x, given.get("validation_data"))
+    )
 
 
 def mentions_replicas(call: Call | None) -> bool:
     """Whether a model's code mentions the number of replicas, or the id of its replica."""
-    functions = [function for cls in (user_classes(call.model) if call else ()) for function in vars(cls).values()]
+    functions = [
+        function
+        for cls in (user_classes(call.model) if call else ())
+        for function in vars(cls).values()
+    ]
     return bool(_names_in(functions) & _REPLICA_API)
 
 
 def mentions_replica_id(call: Call | None) -> bool:
     """Whether the code of a model or of its layers mentions the id of its replica."""
-    classes = {cls for layer in (call.model._flatten_layers() if call else ()) for cls in user_classes(layer)}
-    return "replica_id_in_sync_group" in _names_in(function for cls in classes for function in vars(cls).values())
+    classes = {
+        cls
+        for layer in (call.model._flatten_layers() if call else ())
+        for cls in user_classes(layer)
+    }
+    return "replica_id_in_sync_group" in _names_in(
+        function for cls in classes for function in vars(cls).values()
+    )
 
 
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
@@ -136,13 +181,20 @@ def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
         function = getattr(function, "python_function", function)  # of a `tf.function`
         code = getattr(function, "__code__", None)
         if code is not None:
-            used = {*code.co_names, *(name for inner in code.co_consts for name in getattr(inner, "co_names", ()))}
+            used = {
+                *code.co_names,
+                *(name for inner in code.co_consts for name in getattr(inner, "co_names", ())),
+            }
             named = [function.__globals__[name] for name in used if name in function.__globals__]
             names |= used | (_names_in(named, depth - 1) if depth else set())
     return names
 
 
 def is_compiled_outside(model: keras.Model) -> bool:
-    """Whether Keras 3 created the loss tracker outside of a strategy's scope, so that it is not reduced over replicas."""
+    """Whether Keras 3 created the loss tracker outside of a strategy's scope, so that it is not
+    reduced over replicas.
+    """
     tracker = getattr(model, "_loss_tracker", None) if KERAS_3 else None
-    return tracker is not None and not isinstance(unwrap(tracker.variables[0]), tf.distribute.DistributedValues)
+    return tracker is not None and not isinstance(
+        unwrap(tracker.variables[0]), tf.distribute.DistributedValues
+    )

@@ -31,7 +31,11 @@ MOVED_MODULES = {
     "tfdist.whole_program": "tfdist.strategy.distribute",
 }
 RENAMED_ARGUMENTS = {
-    "OptimizerHandover": {"center": "center_epoch", "period": "period_epochs", "interval": "interval_epochs"},
+    "OptimizerHandover": {
+        "center": "center_epoch",
+        "period": "period_epochs",
+        "interval": "interval_epochs",
+    },
     "OptimizerRestart": {"every": "every_epochs"},
     "PolynomialDecay": {"end": "minimum"},
 }
@@ -39,9 +43,13 @@ RENAMED_BACKENDS = {"tensorflow": "tcp"}
 
 
 def _warn(old: str, instead: str) -> None:
-    """Attributes the warning to the nearest caller outside this package: Python shows it only for the user's own code."""
+    """Attributes the warning to the nearest caller outside this package: Python shows it only for
+    the user's own code.
+    """
     files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
-    level = next((level for level, file in enumerate(files, 1) if not file.startswith(_PACKAGE_FOLDER)), 1)
+    level = next(
+        (level for level, file in enumerate(files, 1) if not file.startswith(_PACKAGE_FOLDER)), 1
+    )
     warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=level)
 
 
@@ -61,7 +69,9 @@ def schedule_getattr(name: str) -> object:
     """The `__getattr__` of `tfdist.pipeline.schedule`, which has lost a name."""
     if name != "spectrain_staleness":
         raise AttributeError(f"module 'tfdist.pipeline.schedule' has no attribute {name!r}")
-    _warn(f"tfdist.pipeline.schedule.{name}", "use count_staleness(one_forward_one_backward, stages)")
+    _warn(
+        f"tfdist.pipeline.schedule.{name}", "use count_staleness(one_forward_one_backward, stages)"
+    )
     return _spectrain_staleness
 
 
@@ -72,7 +82,11 @@ class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
         is_package = any(name.startswith(f"{fullname}.") for name in MOVED_MODULES)
-        return importlib.machinery.ModuleSpec(fullname, self, is_package=is_package) if fullname in MOVED_MODULES else None
+        return (
+            importlib.machinery.ModuleSpec(fullname, self, is_package=is_package)
+            if fullname in MOVED_MODULES
+            else None
+        )
 
     def exec_module(self, module: types.ModuleType) -> None:
         successor = importlib.import_module(MOVED_MODULES[module.__name__])
@@ -95,7 +109,10 @@ def install_moved_modules() -> None:
 
 
 class _RenamedAttribute:
-    """Reads the attribute that holds a renamed argument. It has no setter, so a subclass may use the old name for itself."""
+    """Reads the attribute that holds a renamed argument.
+
+    It has no setter, so a subclass may use the old name for itself.
+    """
 
     def __init__(self, old: str, new: str) -> None:
         self._old, self._new = old, new
@@ -108,7 +125,9 @@ class _RenamedAttribute:
 
 
 def accepts_old_arguments(cls: _Class) -> _Class:
-    """Lets a class take its `RENAMED_ARGUMENTS` as keywords; by position, each successor stands where the old one stood."""
+    """Lets a class take its `RENAMED_ARGUMENTS` as keywords; by position, each successor stands
+    where the old one stood.
+    """
     renamed, init = RENAMED_ARGUMENTS[cls.__name__], vars(cls)["__init__"]
     signature = inspect.signature(init)
 
@@ -119,14 +138,23 @@ def accepts_old_arguments(cls: _Class) -> _Class:
             if old not in kwargs:
                 continue
             if new in kwargs or new in by_position:
-                raise ArgumentTypeError(f"`{old}` is the old name of `{new}`: pass only `{new}`.", **{old: kwargs[old]})
+                raise ArgumentTypeError(
+                    f"`{old}` is the old name of `{new}`: pass only `{new}`.", **{old: kwargs[old]}
+                )
             _warn(f"{cls.__name__}({old}=)", f"use {new}=")
             kwargs[new] = kwargs.pop(old)
         init(*args, **kwargs)
 
-    aliases = [signature.parameters[new].replace(name=old, kind=inspect.Parameter.KEYWORD_ONLY) for old, new in renamed.items()]
-    vars(init_with_old_arguments)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), *aliases])
-    attributes = {"__init__": init_with_old_arguments} | {old: _RenamedAttribute(old, new) for old, new in renamed.items()}
+    aliases = [
+        signature.parameters[new].replace(name=old, kind=inspect.Parameter.KEYWORD_ONLY)
+        for old, new in renamed.items()
+    ]
+    vars(init_with_old_arguments)["__signature__"] = signature.replace(
+        parameters=[*signature.parameters.values(), *aliases]
+    )
+    attributes = {"__init__": init_with_old_arguments} | {
+        old: _RenamedAttribute(old, new) for old, new in renamed.items()
+    }
     for name, value in attributes.items():
         setattr(cls, name, value)
     return cls
@@ -135,5 +163,6 @@ def accepts_old_arguments(cls: _Class) -> _Class:
 def warn_of_fusion_bytes() -> None:
     """Warns of `tfdist plan --fusion-bytes`."""
     with warnings.catch_warnings():
-        warnings.simplefilter("always", DeprecationWarning)  # a command has no user code, so Python would hide it
+        # A command has no user code, so Python would hide it.
+        warnings.simplefilter("always", DeprecationWarning)
         _warn("tfdist plan --fusion-bytes", "omit it to predict for the strategy's default buckets")

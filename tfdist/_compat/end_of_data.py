@@ -1,7 +1,8 @@
 """Keeps the end of a dataset from counting as a step.
 
-Keras before 3.16, and a custom loop that calls `next` inside a `tf.function`, find the end of a dataset by a step that fails to
-read. Its operations that do not need the batch, such as counters and weight decay, would still run, and not on all devices.
+Keras before 3.16, and a custom loop that calls `next` inside a `tf.function`, find the end of a
+dataset by a step that fails to read. Its operations that do not need the batch, such as counters
+and weight decay, would still run, and not on all devices.
 """
 
 import contextlib
@@ -16,7 +17,8 @@ _Batch = TypeVar("_Batch")
 
 
 def read_in_order(read: Callable[[], _Batch]) -> _Batch:
-    """Reads a batch after the graph's earlier stateful operations, and before all later ones, function calls included.
+    """Reads a batch after the graph's earlier stateful operations, and before all later ones,
+    function calls included.
 
     A read that failed early would cancel the step before it, at another collective on each rank.
     """
@@ -29,13 +31,17 @@ def read_in_order(read: Callable[[], _Batch]) -> _Batch:
 
 
 class _OrderedOperations:
-    """Creates a graph's operations. `tf.control_dependencies` would miss replica threads, and the code that calls the iterator."""
+    """Creates a graph's operations.
+
+    `tf.control_dependencies` would miss replica threads, and the code that calls the iterator.
+    """
 
     def __init__(self, graph: tf.Graph) -> None:
         self._create = graph._create_op_internal
         self._control_inputs: list[tf.Operation] = []
         self._since_read = [each for each in graph.get_operations() if each.op_def.is_stateful]
-        self._added: list[tuple[tf.Operation, set[tf.Operation]]] = []  # the control inputs that each was given
+        # The control inputs that each was given.
+        self._added: list[tuple[tf.Operation, set[tf.Operation]]] = []
 
     def read(self, read: Callable[[], _Batch]) -> _Batch:
         self._control_inputs, self._since_read = self._since_read, []
@@ -46,10 +52,13 @@ class _OrderedOperations:
     def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
         operation = self._create(*args, **kwargs)
         if operation.op_def.is_stateful:
-            self._added.append((operation, set(self._control_inputs) - set(operation.control_inputs)))
+            self._added.append(
+                (operation, set(self._control_inputs) - set(operation.control_inputs))
+            )
             operation._add_control_inputs(self._control_inputs)
             self._since_read.append(operation)
-        # A variable is being created. TensorFlow runs its initializer by itself, and traces again for training.
+        # A variable is being created. TensorFlow runs its initializer by itself, and traces again
+        # for training.
         while operation.type == "VarIsInitializedOp" and self._added:
             earlier, added = self._added.pop()
             own = [each for each in earlier.control_inputs if each not in added]
@@ -59,11 +68,16 @@ class _OrderedOperations:
 
 
 def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
-    """Waits for tensors that are computed from the batch; for an optimizer, which may run without our iterator."""
+    """Waits for tensors that are computed from the batch; for an optimizer, which may run without
+    our iterator.
+    """
     may_fail = tf.inside_function() and keras.__version__.startswith(("2.", "3.15."))
     return tf.control_dependencies(_in_this_graph(values)) if may_fail else contextlib.nullcontext()
 
 
 def _in_this_graph(values: object) -> list[tf.Tensor]:
-    graph, tensors = tf.compat.v1.get_default_graph(), tf.nest.flatten(values, expand_composites=True)
+    graph, tensors = (
+        tf.compat.v1.get_default_graph(),
+        tf.nest.flatten(values, expand_composites=True),
+    )
     return [each for each in tensors if tf.is_symbolic_tensor(each) and each.graph is graph]

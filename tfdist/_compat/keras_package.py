@@ -1,7 +1,8 @@
-"""The choice between the packages `keras` and `tf_keras`, of which tfdist patches and subclasses one in each process.
+"""The choice between the packages `keras` and `tf_keras`, of which tfdist patches and subclasses
+one in each process.
 
-`TF_USE_LEGACY_KERAS=1` does not say which one a program trains with: libraries set it in programs that use Keras 3. So where both
-are possible, the choice waits for the first of these:
+`TF_USE_LEGACY_KERAS=1` does not say which one a program trains with: libraries set it in programs
+that use Keras 3. So where both are possible, the choice waits for the first of these:
 
 ```
 a layer, optimizer, metric or loss of `keras` is created    keras
@@ -9,7 +10,8 @@ a model or optimizer of `tf_keras` is created               tf_keras
 tfdist needs Keras, as to define its optimizers             tf_keras if the program has used only that so far, else keras
 ```
 
-A layer of `tf_keras` is not enough, since a Keras 3 program may preprocess its data with `tf.keras.layers`.
+A layer of `tf_keras` is not enough, since a Keras 3 program may preprocess its data with
+`tf.keras.layers`.
 """
 
 import functools
@@ -37,15 +39,19 @@ class KerasChoice:
     def __init__(self) -> None:
         self.chosen: ModuleType | None = None
         self._waiting: list[Callable[[], None]] = []
-        self._hooks = Patch(self._watch, "Only the objects that a program creates show which Keras it trains with.")
-        # Read before Keras 3 is imported here. With the legacy variable set, TensorFlow does not import it.
+        self._hooks = Patch(
+            self._watch, "Only the objects that a program creates show which Keras it trains with."
+        )
+        # Read before Keras 3 is imported here. With the legacy variable set, TensorFlow does not
+        # import it.
         uses_tf_keras = "tensorflow.keras" in sys.modules or "tf_keras.api._v2.keras" in sys.modules
         self._default = "tf_keras" if uses_tf_keras and "keras" not in sys.modules else "keras"
         candidates = _candidates()
         if len(candidates) == 1:
             self._choose(candidates[0])
         else:
-            self._hooks()  # at import, since the program's next line may create a layer; the choice undoes it
+            # At import, since the program's next line may create a layer; the choice undoes it.
+            self._hooks()
 
     def resolve(self) -> ModuleType:
         """The chosen package; chooses now if that is still open."""
@@ -71,14 +77,25 @@ class KerasChoice:
 
     def _watch(self, _: Patch) -> None:
         keras, tf_keras = (sys.modules[name] for name in PACKAGES)
-        for cls in (keras.layers.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.losses.Loss):
+        for cls in (
+            keras.layers.Layer,
+            keras.optimizers.Optimizer,
+            keras.metrics.Metric,
+            keras.losses.Loss,
+        ):
             self._before_init(cls, lambda: self._choose(keras))
-        for cls in (tf_keras.Model, tf_keras.optimizers.Optimizer, tf_keras.optimizers.legacy.Optimizer):
+        for cls in (
+            tf_keras.Model,
+            tf_keras.optimizers.Optimizer,
+            tf_keras.optimizers.legacy.Optimizer,
+        ):
             self._before_init(cls, lambda: self._choose(tf_keras))
         self._before_init(tf_keras.layers.Layer, lambda: setattr(self, "_default", "tf_keras"))
 
     def _before_init(self, cls: type[object], action: Callable[[], object]) -> None:
-        """Calls `action` whenever an instance of `cls` is initialized, until the package is chosen."""
+        """Calls `action` whenever an instance of `cls` is initialized, until the package is
+        chosen.
+        """
         original = cls.__init__
 
         @functools.wraps(original)
@@ -87,7 +104,8 @@ class KerasChoice:
             # A choice removes this hook, and may patch the constructor.
             (original if self.chosen is None else cls.__init__)(instance, *args, **kwargs)
 
-        # Keras derives a layer's default config from the signature, and does not follow `__wrapped__`.
+        # Keras derives a layer's default config from the signature, and does not follow
+        # `__wrapped__`.
         init.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
         self._hooks.set(cls, "__init__", init)
 
@@ -97,7 +115,8 @@ def _candidates() -> list[ModuleType]:
     if name := os.environ.get(OVERRIDE):
         check_known(OVERRIDE, name, PACKAGES)
         return [importlib.import_module(name)]
-    is_legacy = os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")  # the values that TensorFlow accepts
+    # The values that TensorFlow accepts.
+    is_legacy = os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")
     tf_keras = _try_import("tf_keras") if is_legacy else sys.modules.get("tf_keras")
     if tf_keras is None:
         return [importlib.import_module("keras")]
@@ -108,7 +127,9 @@ def _candidates() -> list[ModuleType]:
 
 
 def _try_import(name: str) -> ModuleType | None:
-    """A package, or None if it is missing or does not fit this TensorFlow: the program may never use it."""
+    """A package, or None if it is missing or does not fit this TensorFlow: the program may never
+    use it.
+    """
     try:
         return importlib.import_module(name)
     except (ImportError, AttributeError):

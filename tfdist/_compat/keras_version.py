@@ -1,8 +1,9 @@
 """Lazy access to the Keras package and its major version.
 
-Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `keras_package.py` describes. A module that does so
-when it is imported, as to define a subclass, must therefore be imported inside a function by whatever `tfdist.strategy` imports;
-one that names Keras's classes in annotations needs `from __future__ import annotations`.
+Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `keras_package.py`
+describes. A module that does so when it is imported, as to define a subclass, must therefore be
+imported inside a function by whatever `tfdist.strategy` imports; one that names Keras's classes in
+annotations needs `from __future__ import annotations`.
 """
 
 import importlib

@@ -1,4 +1,6 @@
-"""The registry of patches to Keras, TensorFlow and Python: each has a reason, is installed once, and can be undone."""
+"""The registry of patches to Keras, TensorFlow and Python: each has a reason, is installed once,
+and can be undone.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,11 @@ class Patch:
         """Puts the originals back, after those of any later patch of the same attributes."""
         while self._originals:
             owner, name, _ = self._originals[-1]
-            last = max(index for index, (_, *target) in enumerate(_replaced) if target[0] is owner and target[1] == name)
+            last = max(
+                index
+                for index, (_, *target) in enumerate(_replaced)
+                if target[0] is owner and target[1] == name
+            )
             if _replaced[last][0] is not self:
                 _replaced[last][0].undo()
                 continue

@@ -1,7 +1,9 @@
-"""Lets Keras load a saved model that uses our classes after a bare `import tfdist`, which imports neither TensorFlow nor Keras.
+"""Lets Keras load a saved model that uses our classes after a bare `import tfdist`, which imports
+neither TensorFlow nor Keras.
 
-Keras finds a class only in its registry of custom objects, and ours register when their module is imported. So the registry gets a
-placeholder for each, at once if Keras is imported already and otherwise as soon as it is. The real class replaces its placeholder.
+Keras finds a class only in its registry of custom objects, and ours register when their module is
+imported. So the registry gets a placeholder for each, at once if Keras is imported already and
+otherwise as soon as it is. The real class replaces its placeholder.
 """
 
 import importlib
@@ -12,7 +14,10 @@ import types
 from collections.abc import Callable, Sequence
 
 SERIALIZABLE = {
-    **dict.fromkeys(("Blend", "DGC", "GlobalClip", "GradientAccumulation", "KFAC", "LARS", "RMSpropToSGD"), "tfdist.optimizers"),
+    **dict.fromkeys(
+        ("Blend", "DGC", "GlobalClip", "GradientAccumulation", "KFAC", "LARS", "RMSpropToSGD"),
+        "tfdist.optimizers",
+    ),
     "LossScaleOptimizer": "tfdist.mixed_precision",
     "PipelineModel": "tfdist.pipeline",
 }
@@ -27,7 +32,10 @@ def register_lazily() -> None:
 
 
 def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
-    """Calls `action` with a module, now or when it is imported. It replaces an earlier action for that module."""
+    """Calls `action` with a module, now or when it is imported.
+
+    It replaces an earlier action for that module.
+    """
     if not _actions:
         sys.meta_path.insert(0, _Finder())
     _actions[name] = action
@@ -40,7 +48,9 @@ class _Placeholder:
 
     @classmethod
     def from_config(cls, config: dict[str, object]) -> object:
-        return getattr(importlib.import_module(SERIALIZABLE[cls.__name__]), cls.__name__).from_config(config)
+        return getattr(
+            importlib.import_module(SERIALIZABLE[cls.__name__]), cls.__name__
+        ).from_config(config)
 
 
 def _add_placeholders(registry: types.ModuleType) -> None:
@@ -49,7 +59,9 @@ def _add_placeholders(registry: types.ModuleType) -> None:
 
 
 class _Finder(importlib.abc.MetaPathFinder):
-    """Python has no hook for "after this import", so the module gets a loader that adds that step."""
+    """Python has no hook for "after this import", so the module gets a loader that adds that
+    step.
+    """
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
@@ -57,7 +69,17 @@ class _Finder(importlib.abc.MetaPathFinder):
         if fullname not in _actions:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        spec = next(filter(None, (each.find_spec(fullname, path, target) for each in later if hasattr(each, "find_spec"))), None)
+        spec = next(
+            filter(
+                None,
+                (
+                    each.find_spec(fullname, path, target)
+                    for each in later
+                    if hasattr(each, "find_spec")
+                ),
+            ),
+            None,
+        )
         if spec is not None and spec.loader is not None:
             spec.loader = _Loader(spec, spec.loader)
         return spec
@@ -68,6 +90,7 @@ class _Loader(importlib.abc.Loader):
         self._spec, self._loader = spec, loader
 
     def exec_module(self, module: types.ModuleType) -> None:
-        module.__loader__ = self._spec.loader = self._loader  # tracebacks and `inspect` ask the loader for the source
+        # Tracebacks and `inspect` ask the loader for the source.
+        module.__loader__ = self._spec.loader = self._loader
         self._loader.exec_module(module)
         _actions[self._spec.name](module)

@@ -1,4 +1,6 @@
-"""Refuses a Keras that tfdist has not patched: one on another backend, or the package that was not chosen."""
+"""Refuses a Keras that tfdist has not patched: one on another backend, or the package that was not
+chosen.
+"""
 
 import functools
 import inspect
@@ -18,33 +20,49 @@ from tfdist.errors import LaunchError
 def check_backend() -> None:
     """Raises a `LaunchError` unless Keras computes with TensorFlow."""
     if (backend := choice.peek().backend.backend()) != "tensorflow":
-        raise LaunchError("Set KERAS_BACKEND=tensorflow before you import Keras: tfdist needs that backend.", backend=backend)
+        raise LaunchError(
+            "Set KERAS_BACKEND=tensorflow before you import Keras: tfdist needs that backend.",
+            backend=backend,
+        )
 
 
 def check_keras_package() -> None:
-    """Raises a `LaunchError` if the step that is about to run belongs to a model of the package that was not chosen.
+    """Raises a `LaunchError` if the step that is about to run belongs to a model of the package
+    that was not chosen.
 
-    That package may have been imported at any time, so the call is looked for on the stack. Its layers and models may still be
-    called inside a step, as a frozen teacher is.
+    That package may have been imported at any time, so the call is looked for on the stack. Its
+    layers and models may still be called inside a step, as a frozen teacher is.
     """
     if (other := _other_package()) is None:
         return
     _patch_other_optimizers()
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name in METHODS and frame.f_globals.get("__name__", "").startswith(f"{other}."):
+        if frame.f_code.co_name in METHODS and frame.f_globals.get("__name__", "").startswith(
+            f"{other}."
+        ):
             raise _wrong_package(method=frame.f_code.co_name)
 
 
 def _other_package() -> str | None:
-    return next((name for name in PACKAGES if name != choice.resolve().__name__ and sys.modules.get(name)), None)
+    return next(
+        (name for name in PACKAGES if name != choice.resolve().__name__ and sys.modules.get(name)),
+        None,
+    )
 
 
-@patch("A custom training loop could use an unpatched optimizer of the other Keras package, which no hook would notice.")
+@patch(
+    "A custom training loop could use an unpatched optimizer of the other Keras package, which "
+    "no hook would notice."
+)
 def _patch_other_optimizers(patch: Patch) -> None:
     optimizers = sys.modules[str(_other_package())].optimizers
     is_keras_3 = hasattr(optimizers.Optimizer, "apply")  # its `apply_gradients` calls that
     name = "apply" if is_keras_3 else "apply_gradients"
-    for cls in [optimizers.Optimizer] if is_keras_3 else [optimizers.Optimizer, optimizers.legacy.Optimizer]:
+    for cls in (
+        [optimizers.Optimizer]
+        if is_keras_3
+        else [optimizers.Optimizer, optimizers.legacy.Optimizer]
+    ):
         patch.set(cls, name, _refusing(getattr(cls, name)))
 
 
@@ -60,8 +78,9 @@ def _refusing(apply: Callable[..., object]) -> Callable[..., object]:
 
 def _wrong_package(**culprit: str) -> LaunchError:
     return LaunchError(
-        f"tfdist distributes one Keras package per process, and has chosen `{choice.resolve().__name__}`. Train with that one "
-        f"only, or set {OVERRIDE}={_other_package()} before tfdist is imported.",
+        "tfdist distributes one Keras package per process, and has chosen "
+        f"`{choice.resolve().__name__}`. Train with that one only, or set "
+        f"{OVERRIDE}={_other_package()} before tfdist is imported.",
         package=_other_package(),
         **culprit,
     )

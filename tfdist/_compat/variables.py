@@ -26,9 +26,16 @@ def copies(variable: tf.Variable) -> list[tf.Variable]:
 
 
 def local_buffers(variable: tf.Variable) -> list[tf.Variable]:
-    """What to change elementwise: the copies, or this rank's shard of a sharded variable. All ranks must call it."""
+    """What to change elementwise: the copies, or this rank's shard of a sharded variable.
+
+    All ranks must call it.
+    """
     placement = getattr(variable, "tfdist_placement", None)
-    return placement.buffers(variable) if placement is not None and placement.is_sharded else copies(variable)
+    return (
+        placement.buffers(variable)
+        if placement is not None and placement.is_sharded
+        else copies(variable)
+    )
 
 
 def total_of(variable: tf.Variable) -> tf.Variable | None:
@@ -42,7 +49,9 @@ def all_copies(variable: tf.Variable) -> list[tf.Variable]:
 
 
 def fill(copy: tf.Variable, value: object) -> None:
-    """Assigns one copy a value that may have another number of rows; TensorFlow frees the old buffer."""
+    """Assigns one copy a value that may have another number of rows; TensorFlow frees the old
+    buffer.
+    """
     value = tf.convert_to_tensor(value, copy.dtype)
     if not tf.executing_eagerly():
         value = hide_batch_size(value)
@@ -59,17 +68,23 @@ def model_variables(model: keras.Model) -> list[tf.Variable]:
     """The variables that a model has created so far."""
     if not KERAS_3 and not model.built:  # Keras 2 would raise for a Sequential model
         return []
-    return [variable for variable in model.variables if hasattr(variable, "dtype")]  # Keras 2 counts lookup tables too
+    # Keras 2 counts lookup tables too.
+    return [variable for variable in model.variables if hasattr(variable, "dtype")]
 
 
 def all_variables(model: keras.Model) -> list[tf.Variable]:
     """The TensorFlow variables of a model and its optimizer."""
-    return [*map(unwrap, model_variables(model)), *optimizer_variables(getattr(model, "optimizer", None))]
+    return [
+        *map(unwrap, model_variables(model)),
+        *optimizer_variables(getattr(model, "optimizer", None)),
+    ]
 
 
 def training_variables_of(model: keras.Model) -> list[tf.Variable]:
     """The TensorFlow variables of a model and all its optimizers."""
-    return all_variables(model) + [variable for each in extra_optimizers(model) for variable in optimizer_variables(each)]
+    return all_variables(model) + [
+        variable for each in extra_optimizers(model) for variable in optimizer_variables(each)
+    ]
 
 
 def optimizers_of(model: keras.Model) -> list[keras.optimizers.Optimizer]:
@@ -78,10 +93,24 @@ def optimizers_of(model: keras.Model) -> list[keras.optimizers.Optimizer]:
 
 
 def extra_optimizers(model: keras.Model) -> list[keras.optimizers.Optimizer]:
-    """The optimizers among a model's attributes other than the compiled one, such as the two of a GAN."""
+    """The optimizers among a model's attributes other than the compiled one, such as the two of a
+    GAN.
+    """
     given = vars(model).values()
-    groups = [each.values() if isinstance(each, dict) else each if isinstance(each, list | tuple) else [each] for each in given]
-    found = {id(each): each for group in groups for each in group if isinstance(each, keras.optimizers.Optimizer)}
+    groups = [
+        each.values()
+        if isinstance(each, dict)
+        else each
+        if isinstance(each, list | tuple)
+        else [each]
+        for each in given
+    ]
+    found = {
+        id(each): each
+        for group in groups
+        for each in group
+        if isinstance(each, keras.optimizers.Optimizer)
+    }
     return [each for each in found.values() if each is not getattr(model, "optimizer", None)]
 
 
@@ -92,16 +121,29 @@ def optimizer_variables(optimizer: keras.optimizers.Optimizer | None) -> list[tf
 
 
 def upstream_ops(value: object) -> set[tf.Operation]:
-    """The graph operations that a value depends on, back to variables, inputs and gradients; none outside of graphs."""
-    new, found = {part.op for part in tf.nest.flatten(value, expand_composites=True) if tf.is_symbolic_tensor(part)}, set()
+    """The graph operations that a value depends on, back to variables, inputs and gradients; none
+    outside of graphs.
+    """
+    new, found = (
+        {
+            part.op
+            for part in tf.nest.flatten(value, expand_composites=True)
+            if tf.is_symbolic_tensor(part)
+        },
+        set(),
+    )
     while new:
         found |= new
-        new = {tensor.op for op in new if "gradient_tape/" not in op.name for tensor in op.inputs} - found
+        new = {
+            tensor.op for op in new if "gradient_tape/" not in op.name for tensor in op.inputs
+        } - found
     return found
 
 
 def depends_on_samples(value: object) -> bool:
-    """Whether a value of a graph depends on samples or gradients, and not only on variables, constants and noise."""
+    """Whether a value of a graph depends on samples or gradients, and not only on variables,
+    constants and noise.
+    """
     ops = upstream_ops(value)
     is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
     return is_given or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
@@ -109,12 +151,19 @@ def depends_on_samples(value: object) -> bool:
 
 def variable_path(variable: tf.Variable) -> str:
     """The name of a variable with those of its layers, such as "dense/kernel"."""
-    return str(variable.name if isinstance(variable, tf.Variable) else variable.path).partition(":")[0]
+    return str(variable.name if isinstance(variable, tf.Variable) else variable.path).partition(
+        ":"
+    )[0]
 
 
 def name_and_shape(variable: tf.Variable) -> str:
-    """A description such as "kernel (3, 4)", equal in all processes: without the counters that Keras appends to names."""
-    return re.sub(r"_\d+", "", variable_path(variable).rpartition("/")[2]) + f" {tuple(variable.shape)}"
+    """A description such as "kernel (3, 4)", equal in all processes: without the counters that
+    Keras appends to names.
+    """
+    return (
+        re.sub(r"_\d+", "", variable_path(variable).rpartition("/")[2])
+        + f" {tuple(variable.shape)}"
+    )
 
 
 def read_copy(copy: tf.Variable) -> tf.Tensor:
@@ -134,8 +183,13 @@ def write_number(variable: tf.Variable, value: float) -> None:
 
 
 def finalize_layers(model: keras.Model) -> bool:
-    """Recomputes the constants of `Normalization` layers; returns whether there are any, since traced graphs hold the old ones."""
-    found = [layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)]
+    """Recomputes the constants of `Normalization` layers.
+
+    Returns whether there are any, since traced graphs hold the old ones.
+    """
+    found = [
+        layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)
+    ]
     for layer in found:
         layer.finalize_state()
     return bool(found)

@@ -20,14 +20,22 @@ _COLOURS = {"failure": "bold red", "warning": "yellow", "note": "dim"}
 
 def check(
     hosts: Annotated[
-        list[str] | None, typer.Option("-H", "--hosts", help="Hosts to test, such as a,b. Default: this host.")
+        list[str] | None,
+        typer.Option("-H", "--hosts", help="Hosts to test, such as a,b. Default: this host."),
     ] = None,
-    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
-    timeout_s: Annotated[float, typer.Option(min=1, help="Time limit for each launcher, in seconds.")] = 90.0,
+    interface: Annotated[
+        str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")
+    ] = "",
+    ssh_port: Annotated[
+        int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")
+    ] = 0,
+    timeout_s: Annotated[
+        float, typer.Option(min=1, help="Time limit for each launcher, in seconds.")
+    ] = 90.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
 ) -> None:
-    """List what is installed, test each backend with an all-reduce of two ranks, and suggest a fix for each problem.
+    """List what is installed, test each backend with an all-reduce of two ranks, and suggest a fix
+    for each problem.
 
     Exits with code 1 if training on several processes would fail.
     """
@@ -37,30 +45,47 @@ def check(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     console = rich.console.Console(soft_wrap=True)
-    with rich.console.Console(stderr=True).status("Testing an all-reduce with each installed launcher ..."):
+    with rich.console.Console(stderr=True).status(
+        "Testing an all-reduce with each installed launcher ..."
+    ):
         facts = collect(names, interface, ssh_port, timeout_s)
     findings = find(facts)
     has_failed = any(finding.level == "failure" for finding in findings)
     if as_json:
         listed = [dataclasses.asdict(finding) for finding in findings]
-        data = {"stack": name_stack(facts.packages), **dataclasses.asdict(facts), "findings": listed}
+        data = {
+            "stack": name_stack(facts.packages),
+            **dataclasses.asdict(facts),
+            "findings": listed,
+        }
         typer.echo(json.dumps(data, indent=1))
     else:
         console.print(_table(facts))
         for finding in findings:
-            console.print(f"[{_COLOURS[finding.level]}]{finding.level}[/]  {rich.markup.escape(finding.what)}")
+            console.print(
+                f"[{_COLOURS[finding.level]}]{finding.level}[/]  {rich.markup.escape(finding.what)}"
+            )
             console.print(f"         [bold]{rich.markup.escape(finding.remedy)}[/]")
-        console.print("Fix the failures above before training." if has_failed else "No check failed.")
+        console.print(
+            "Fix the failures above before training." if has_failed else "No check failed."
+        )
     raise typer.Exit(int(has_failed))
 
 
 def _table(facts: Facts) -> rich.table.Table:
     table = rich.table.Table(show_header=False, box=None, padding=(0, 2, 0, 0))
     packages = ", ".join(f"{name} {version}" for name, version in facts.packages.items())
-    table.add_row("stack", f"[bold]{name_stack(facts.packages)}[/]: Python {facts.python}, {packages}")
-    table.add_row("devices", f"{', '.join(facts.devices)}; {facts.cpus} cores; /dev/shm {facts.shared_bytes / 2**30:.1f} GiB")
+    table.add_row(
+        "stack", f"[bold]{name_stack(facts.packages)}[/]: Python {facts.python}, {packages}"
+    )
+    table.add_row(
+        "devices",
+        f"{', '.join(facts.devices)}; {facts.cpus} cores; /dev/shm "
+        f"{facts.shared_bytes / 2**30:.1f} GiB",
+    )
     links = [
-        f"{link['name']} MTU {link['mtu_bytes']}" + (f" {link['rate_mbit'] / 1000:g} Gbit/s" if link["rate_mbit"] else "")
+        f"{link['name']} MTU {link['mtu_bytes']}"
+        + (f" {link['rate_mbit'] / 1000:g} Gbit/s" if link["rate_mbit"] else "")
         for link in facts.interfaces
     ]
     table.add_row("network", ", ".join(links) or "loopback only")
@@ -77,5 +102,6 @@ def _describe(trial: Trial) -> str:
     names = ", ".join(found["hosts"])
     return (
         f"all-reduce of {found['ranks']} ranks on {names} is {verdict}, by {found['sums_by']}; "
-        f"{found['sum_bytes'] / 1e6:.1f} MB in {1e3 * found['sum_s']:.1f} ms, {8e-9 * found['bytes_per_s']:.1f} Gbit/s per rank"
+        f"{found['sum_bytes'] / 1e6:.1f} MB in {1e3 * found['sum_s']:.1f} ms, "
+        f"{8e-9 * found['bytes_per_s']:.1f} Gbit/s per rank"
     )

@@ -22,19 +22,34 @@ class Finding:
 
 def find(facts: Facts) -> list[Finding]:
     """All findings, the worst first."""
-    found = [*_versions(facts), *_backends(facts), *_machine(facts), *_network(facts), *_limits(facts)]
+    found = [
+        *_versions(facts),
+        *_backends(facts),
+        *_machine(facts),
+        *_network(facts),
+        *_limits(facts),
+    ]
     return sorted(found, key=lambda finding: ("failure", "warning", "note").index(finding.level))
 
 
 def _versions(facts: Facts) -> Iterator[Finding]:
     if facts.has("tensorflow", "2.15.") and facts.has("keras", "3."):
-        yield Finding("failure", "TensorFlow 2.15 does not work with Keras 3.", "pip install keras==2.15.0")
+        yield Finding(
+            "failure", "TensorFlow 2.15 does not work with Keras 3.", "pip install keras==2.15.0"
+        )
     if facts.has("tensorflow", "2.15.") and facts.has("numpy", "2."):
         yield Finding("failure", "TensorFlow 2.15 was built for NumPy 1.", "pip install 'numpy<2'")
     if facts.has("tensorflow-addons") and not facts.has("tensorflow", "2.15."):
-        yield Finding("failure", "tensorflow-addons fails on TensorFlow after 2.15.", "pip uninstall tensorflow-addons")
+        yield Finding(
+            "failure",
+            "tensorflow-addons fails on TensorFlow after 2.15.",
+            "pip uninstall tensorflow-addons",
+        )
     if facts.has("tensorflow-cpu"):
-        what = "tensorflow and tensorflow-cpu are both installed, and have overwritten each other's files."
+        what = (
+            "tensorflow and tensorflow-cpu are both installed, and have overwritten each other's "
+            "files."
+        )
         again = f"pip install tensorflow=={facts.packages['tensorflow']}"
         yield Finding("warning", what, f"pip uninstall -y tensorflow tensorflow-cpu && {again}")
     minor = ".".join(facts.packages.get("tensorflow", "").split(".")[:2])
@@ -42,8 +57,12 @@ def _versions(facts: Facts) -> Iterator[Finding]:
         what = f"tf_keras {facts.packages['tf_keras']} was not built for TensorFlow {minor}."
         yield Finding("warning", what, f"pip install --no-deps 'tf_keras=={minor}.*'")
     if name_stack(facts.packages) not in STACKS:
-        have = " and ".join(f"{name} {facts.packages.get(name, 'missing')}" for name in ("tensorflow", "keras"))
-        tested = " ".join(f"'{name}=={newest}.*'" for name, (_, newest) in STACKS["current"].items())
+        have = " and ".join(
+            f"{name} {facts.packages.get(name, 'missing')}" for name in ("tensorflow", "keras")
+        )
+        tested = " ".join(
+            f"'{name}=={newest}.*'" for name, (_, newest) in STACKS["current"].items()
+        )
         yield Finding("warning", f"tfdist is not tested with {have}.", f"pip install {tested}")
 
 
@@ -51,11 +70,14 @@ def _backends(facts: Facts) -> Iterator[Finding]:
     tried = {trial.launcher: trial for trial in facts.trials}
     for launcher, (_, _, package, command) in LAUNCHERS.items():
         needs_nccl = package == "horovod" and any("GPU" in device for device in facts.devices)
-        install = f"export HOROVOD_GPU_OPERATIONS=NCCL; {command}" if needs_nccl else command  # a prefix would not reach `$(...)`
+        # A prefix would not reach `$(...)`.
+        install = f"export HOROVOD_GPU_OPERATIONS=NCCL; {command}" if needs_nccl else command
         if launcher in tried:
             yield from _trial(tried[launcher], facts, install)
         elif install and facts.has(package):
-            yield Finding("failure", f"{package} is installed, but its launcher {launcher} is not.", install)
+            yield Finding(
+                "failure", f"{package} is installed, but its launcher {launcher} is not.", install
+            )
         elif install:
             instead = f"; {' and '.join(tried)} can" if tried else ""
             what = f"{package} is not installed, so {launcher} cannot be used{instead}."
@@ -68,9 +90,13 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
         where_to_run = f"-H {','.join(facts.hosts)}" if facts.hosts else "-np 2"
         again = f"tfdist run --launcher {trial.launcher} {where_to_run} -m tfdist.cli.probe"
         remedy = f"{again}   # shows the full output" + (f"; or {install}" if install else "")
-        yield Finding("failure", f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy)
+        yield Finding(
+            "failure", f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy
+        )
     elif not trial.found["sum_is_right"]:
-        yield Finding("failure", f"The all-reduce under {trial.launcher} gives a wrong result.", install)
+        yield Finding(
+            "failure", f"The all-reduce under {trial.launcher} gives a wrong result.", install
+        )
     elif facts.devices and "GPU" in facts.devices[0] and trial.found["sums_by"] == "Gloo":
         what = "Horovod was built without NCCL: GPU gradients are copied through host memory."
         yield Finding("warning", what, install)
@@ -79,16 +105,25 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
 def _machine(facts: Facts) -> Iterator[Finding]:
     if facts.expects_gpus and not any("GPU" in device for device in facts.devices):
         what = "The driver reports GPUs, but TensorFlow finds none: training would run on the CPU."
-        yield Finding("failure", what, "pip install '.[gpu]'   # in place of tensorflow-cpu; or CUDA_VISIBLE_DEVICES=-1")
+        yield Finding(
+            "failure",
+            what,
+            "pip install '.[gpu]'   # in place of tensorflow-cpu; or CUDA_VISIBLE_DEVICES=-1",
+        )
     if not facts.name_resolves:
         what = "This host's name does not resolve to an address, which Gloo needs."
         yield Finding("failure", what, 'echo "127.0.1.1 $(hostname)" | sudo tee -a /etc/hosts')
     if facts.shared_bytes < _SHARED_BYTES:
-        what = f"/dev/shm has {facts.shared_bytes // 2**20} MiB, and ranks of a host exchange data through it."
+        what = (
+            f"/dev/shm has {facts.shared_bytes // 2**20} MiB, and ranks of a host exchange data "
+            "through it."
+        )
         yield Finding("warning", what, "docker run --shm-size 1g ...")
     if facts.hosts and not facts.programs.get("ssh"):
         yield Finding(
-            "failure", "ssh is not installed, so ranks cannot start on other hosts.", "sudo apt-get install openssh-client"
+            "failure",
+            "ssh is not installed, so ranks cannot start on other hosts.",
+            "sudo apt-get install openssh-client",
         )
 
 
@@ -97,23 +132,43 @@ def _network(facts: Facts) -> Iterator[Finding]:
     if not facts.hosts or found is None:
         return
     if len(found["hosts"]) < len(facts.hosts):
-        what = f"{len(facts.hosts)} hosts have {len(found['hosts'])} names, and hosts that share a name count as one."
+        what = (
+            f"{len(facts.hosts)} hosts have {len(found['hosts'])} names, and hosts that share a "
+            "name count as one."
+        )
         yield Finding("warning", what, "sudo hostnamectl set-hostname ANOTHER   # on one of them")
-    mtus = {(link["name"], link["mtu_bytes"]) for links in found["hosts"].values() for link in links}
+    mtus = {
+        (link["name"], link["mtu_bytes"]) for links in found["hosts"].values() for link in links
+    }
     for name in sorted({name for name, _ in mtus}):
         sizes = sorted(size for other, size in mtus if other == name)
         if len(sizes) > 1:
-            what = f"The hosts' {name} differ in MTU ({', '.join(map(str, sizes))}): large packets get lost, and training hangs."
-            yield Finding("failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them")
+            what = (
+                f"The hosts' {name} differ in MTU ({', '.join(map(str, sizes))}): large packets "
+                "get lost, and training hangs."
+            )
+            yield Finding(
+                "failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them"
+            )
     if 8e-6 * found["bytes_per_s"] < _SLOW_MBIT:
         what = f"The bandwidth between the hosts is {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
-        yield Finding("note", what, 'tfdist.distribute(compression="bf16"), or optimizers.DGC: docs/guides/slow_networks.md')
+        yield Finding(
+            "note",
+            what,
+            'tfdist.distribute(compression="bf16"), or optimizers.DGC: '
+            "docs/guides/slow_networks.md",
+        )
 
 
 def _limits(facts: Facts) -> Iterator[Finding]:
     if facts.has("horovod") and facts.has("keras", "3."):
-        what = "Under Keras 3 Horovod's DistributedOptimizer does not all-reduce gradients; the strategy rejects it."
+        what = (
+            "Under Keras 3 Horovod's DistributedOptimizer does not all-reduce gradients; the "
+            "strategy rejects it."
+        )
         yield Finding("note", what, "pass the plain optimizer to `compile`")
     if any(trial.found and trial.found["sums_by"] == "Gloo" for trial in facts.trials):
-        what = "Gloo all-reduces 16-bit floats slowly: compression saves bytes, but hardly any time."
+        what = (
+            "Gloo all-reduces 16-bit floats slowly: compression saves bytes, but hardly any time."
+        )
         yield Finding("note", what, "tfdist run --launcher mpirun ...")

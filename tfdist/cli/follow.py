@@ -29,12 +29,26 @@ _MARGIN_S = 3.0  # for a signal to reach other hosts
 _EXIT_S = 15.0  # for a terminated launcher; horovodrun takes up to 10 s
 
 
-def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str, job: Job, *, all_output: bool = False) -> int:
+def follow(
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    launcher: str,
+    job: Job,
+    *,
+    all_output: bool = False,
+) -> int:
     """Runs a launcher whose processes are started by `tfdist.cli.rank`; returns its exit code."""
     received: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda number, frame: received.append(number))
-    process = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, preexec_fn=_preexec, bufsize=0)
+    process = subprocess.Popen(
+        command,
+        env=environ,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        preexec_fn=_preexec,
+        bufsize=0,
+    )
     outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
     streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
     pumps = [threading.Thread(target=_pump, args=(*stream, process)) for stream in streams]
@@ -45,7 +59,10 @@ def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str, jo
         pump.join()
     if signal.SIGINT in received:
         return 128 + signal.SIGINT
-    first_code, by_outcomes = next(filter(None, outputs[1].exited.values()), 0), exit_code(outputs[1].outcomes)
+    first_code, by_outcomes = (
+        next(filter(None, outputs[1].exited.values()), 0),
+        exit_code(outputs[1].outcomes),
+    )
     if signal.SIGTERM in received and launcher != "tensorflow":
         return first_code or by_outcomes or 128 + signal.SIGTERM
     # horovodrun has one code for all failures, and an elastic mpirun may have none.
@@ -54,7 +71,10 @@ def follow(command: Sequence[str], environ: Mapping[str, str], launcher: str, jo
         begins_line = all(output.shown[-1:] in ("", "\n") for output in outputs)
         sys.stderr.write(("" if begins_line else "\n") + reason)
     if code == by_outcomes == FAILED_AFTER:
-        sys.stderr.write("The chief did not finish its script after training, so the model may not have been saved.\n")
+        sys.stderr.write(
+            "The chief did not finish its script after training, so the model may not have been "
+            "saved.\n"
+        )
     return code if code >= 0 else 128 - code
 
 
@@ -68,7 +88,8 @@ def remove_stale_session() -> None:
 
 def _preexec() -> None:
     if not _has_terminal():
-        os.setsid()  # or a SIGTERM to our process group would have the launcher kill the ranks at once
+        # Or a SIGTERM to our process group would have the launcher kill the ranks at once.
+        os.setsid()
     end_with_parent()
     remove_stale_session()
 
@@ -77,8 +98,12 @@ def _has_terminal() -> bool:
     return any(map(os.isatty, range(3)))
 
 
-def _wait(process: subprocess.Popen[bytes], received: list[int], launcher: str, job: Job, ranks: Output) -> int:
-    """Waits for the launcher's exit code, and acts on signals as they are appended to `received`."""
+def _wait(
+    process: subprocess.Popen[bytes], received: list[int], launcher: str, job: Job, ranks: Output
+) -> int:
+    """Waits for the launcher's exit code, and acts on signals as they are appended to
+    `received`.
+    """
     handled, terminate_s, kill_s = 0, math.inf, math.inf
     while process.poll() is None:
         time.sleep(_PAUSE_S)
@@ -87,12 +112,17 @@ def _wait(process: subprocess.Popen[bytes], received: list[int], launcher: str, 
         is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
         for number in received[handled:]:
             if number == signal.SIGINT:
-                if not _has_terminal():  # which interrupts the launcher too; a second signal would abort it
+                # Which interrupts the launcher too; a second signal would abort it.
+                if not _has_terminal():
                     process.send_signal(number)
                 terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
             elif number == signal.SIGTERM and number not in received[:handled]:
-                _signal_ranks(process, number if launcher == "tensorflow" else STOP, launcher, job, ranks)
-                terminate_s = min(terminate_s, now_s + (job.grace_period_s + _MARGIN_S if is_up else 0))
+                _signal_ranks(
+                    process, number if launcher == "tensorflow" else STOP, launcher, job, ranks
+                )
+                terminate_s = min(
+                    terminate_s, now_s + (job.grace_period_s + _MARGIN_S if is_up else 0)
+                )
             elif number != signal.SIGTERM and is_up:
                 _signal_ranks(process, number, launcher, job, ranks)
             handled += 1
@@ -106,8 +136,12 @@ def _wait(process: subprocess.Popen[bytes], received: list[int], launcher: str, 
     return process.returncode
 
 
-def _signal_ranks(process: subprocess.Popen[bytes], number: int, launcher: str, job: Job, ranks: Output) -> None:
-    """Signals each rank's wrapper through the launcher; or directly, since horovodrun forwards no signal."""
+def _signal_ranks(
+    process: subprocess.Popen[bytes], number: int, launcher: str, job: Job, ranks: Output
+) -> None:
+    """Signals each rank's wrapper through the launcher; or directly, since horovodrun forwards no
+    signal.
+    """
     if launcher != "horovodrun":
         process.send_signal(number)
         return
@@ -119,12 +153,23 @@ def _signal_ranks(process: subprocess.Popen[bytes], number: int, launcher: str, 
         else:
             remote.setdefault(address, []).append(str(pid))
     for address, pids in remote.items():
-        argv = ssh_command(job, address, f"kill -s {signal.Signals(number).name.removeprefix('SIG')} {' '.join(pids)}")
-        threading.Thread(target=subprocess.run, args=(argv,), kwargs={"stdin": subprocess.DEVNULL}, daemon=True).start()
+        argv = ssh_command(
+            job,
+            address,
+            f"kill -s {signal.Signals(number).name.removeprefix('SIG')} {' '.join(pids)}",
+        )
+        threading.Thread(
+            target=subprocess.run, args=(argv,), kwargs={"stdin": subprocess.DEVNULL}, daemon=True
+        ).start()
 
 
-def _pump(source: IO[bytes], target: IO[str], output: Output, process: subprocess.Popen[bytes]) -> None:
-    """Copies a stream to its end. If the target is closed, terminates the job but keeps draining the source."""
+def _pump(
+    source: IO[bytes], target: IO[str], output: Output, process: subprocess.Popen[bytes]
+) -> None:
+    """Copies a stream to its end.
+
+    If the target is closed, terminates the job but keeps draining the source.
+    """
     decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
     is_open = True
     for data in _read(source, process):
@@ -137,7 +182,9 @@ def _pump(source: IO[bytes], target: IO[str], output: Output, process: subproces
 
 
 def _read(source: IO[bytes], process: subprocess.Popen[bytes]) -> Iterator[bytes]:
-    """Reads until EOF or the launcher's exit, since a child that outlives it, such as ssh, may hold the pipe open."""
+    """Reads until EOF or the launcher's exit, since a child that outlives it, such as ssh, may hold
+    the pipe open.
+    """
     while True:
         if select.select([source], [], [], _TIMEOUT_S)[0]:
             data = os.read(source.fileno(), 65_536)
@@ -161,10 +208,23 @@ def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
     """The failure reports of the ranks, or the launcher's own message if there are none."""
     failures, shown = {**out.failures, **err.failures}, f"{out.shown}\n{err.shown}"
     if has_failed:
-        return summarize(failures, shown) if failures else "".join(out.launcher_lines + err.launcher_lines)
+        return (
+            summarize(failures, shown)
+            if failures
+            else "".join(out.launcher_lines + err.launcher_lines)
+        )
     # An elastic job continued without them; workers that came too late to join are no loss.
     too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))
     lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
-    was_refused = any(lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values())
-    note = f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state cannot be sent.\n" if was_refused else ""
-    return "The job continued after these failures:\n" + summarize(lost, shown) + note if lost else ""
+    was_refused = any(
+        lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values()
+    )
+    note = (
+        f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state cannot be "
+        "sent.\n"
+        if was_refused
+        else ""
+    )
+    return (
+        "The job continued after these failures:\n" + summarize(lost, shown) + note if lost else ""
+    )

@@ -30,32 +30,51 @@ class HostPool:
         self.failures[host] += 1
 
     def next(self, running: Iterable[str], now_s: float) -> str | None:
-        """The available host with the most free slots, or None; `running` has the host of each running worker."""
+        """The available host with the most free slots, or None; `running` has the host of each
+        running worker.
+        """
         used = Counter(running)
-        free = {host: slots - used[host] for host, slots in self.slots.items() if self.cooldown_until_s.get(host, now_s) <= now_s}
-        return max((host for host in free if free[host] > 0), key=lambda host: free[host], default=None)
+        free = {
+            host: slots - used[host]
+            for host, slots in self.slots.items()
+            if self.cooldown_until_s.get(host, now_s) <= now_s
+        }
+        return max(
+            (host for host in free if free[host] > 0), key=lambda host: free[host], default=None
+        )
 
 
-def discover(script: str, previous: Mapping[str, int], initial: Mapping[str, int] | None = None) -> dict[str, int]:
+def discover(
+    script: str, previous: Mapping[str, int], initial: Mapping[str, int] | None = None
+) -> dict[str, int]:
     """Runs a host discovery script, as horovodrun does; returns the previous hosts if it fails.
 
-    The MPI operator's script prints no slots. Hosts then keep their `initial` ones, and a new host gets the fewest of those.
+    The MPI operator's script prints no slots. Hosts then keep their `initial` ones, and a new host
+    gets the fewest of those.
     """
     initial = initial or {}
     try:
         done = subprocess.run([script], capture_output=True, timeout=_TIMEOUT_S, check=True)
-        found = dict(map(split_host, read_hostfile(decode(done.stdout), script, is_discovered=True)))
+        found = dict(
+            map(split_host, read_hostfile(decode(done.stdout), script, is_discovered=True))
+        )
         default = 1 if any(found.values()) else min(initial.values(), default=1)
         spelling = {name.lower(): name for name in (*previous, *initial)}
         found = {spelling.get(name.lower(), name): slots for name, slots in found.items()}
         return {name: slots or initial.get(name, default) for name, slots in found.items()}
     except (OSError, subprocess.SubprocessError, ValueError) as error:
-        _log.warning("The host discovery script %s failed, so the job keeps its hosts: %s", script, error)
+        _log.warning(
+            "The host discovery script %s failed, so the job keeps its hosts: %s", script, error
+        )
         return dict(previous)
 
 
-def first_hosts(script: str, processes: int, min_processes: int, max_processes: int) -> tuple[tuple[str, ...], int]:
-    """The hosts discovered at the start of a job, and how many workers to start; more join when slots appear."""
+def first_hosts(
+    script: str, processes: int, min_processes: int, max_processes: int
+) -> tuple[tuple[str, ...], int]:
+    """The hosts discovered at the start of a job, and how many workers to start; more join when
+    slots appear.
+    """
     slots = discover(script, {})
     total = sum(slots.values())
     count = min(processes or max_processes, total) if total >= min_processes else processes

@@ -20,14 +20,18 @@ _ROWS = ("weights", "gradients", "optimizer state", "activations", "buffers", "r
 _PEAKS = ("CPU: in epochs", "CPU: peak", "GPU: peak", "GPU: on host")
 
 
-def read_layers(model: str, sequence_length: int | None, lora_rank: int | None) -> tuple[list[Layer], list[str]]:
+def read_layers(
+    model: str, sequence_length: int | None, lora_rank: int | None
+) -> tuple[list[Layer], list[str]]:
     """The layers of a model, and remarks on what could not be counted."""
     if not model.endswith(".json"):
         from tfdist.cli.sources.tensors import trace_layers  # it starts TensorFlow
 
         return trace_layers(model, sequence_length, lora_rank)
     if sequence_length or lora_rank:
-        raise InvalidArgumentError("--sequence-length and --lora-rank need a model, not a list of sizes.", model=model)
+        raise InvalidArgumentError(
+            "--sequence-length and --lora-rank need a model, not a list of sizes.", model=model
+        )
     layers = [Layer([Weight((*shape, 1))], []) for shape in gradient_shapes(model)]
     return layers, ["Activations are left out: a list of sizes has none."]
 
@@ -39,15 +43,37 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
     larger = None if best else memory.fewest_hosts(job, limits, max_ranks)
     fits = [limits.usage(each, job.ranks_per_host) <= 1 for each in estimates]
     title = (
-        f"MB per rank; hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, batch size: {job.batch_size}, slots: {job.slots}"
+        f"MB per rank; hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, batch size: "
+        f"{job.batch_size}, slots: {job.slots}"
     )
-    headers = [Column(each.write.replace("_", "_\n").replace("=", "\n=") or "default", justify="right") for each in estimates]
-    table = Table("", *headers, title=title, caption=_CAPTION, caption_justify="left", box=None, pad_edge=False, min_width=72)
-    for name, *sizes in zip((*_ROWS, *_PEAKS), *((*each.step_bytes, *each[2:]) for each in estimates), strict=True):
-        table.add_row(name, *(f"{size / 1e6:,.0f}" for size in sizes), style="bold" if "peak" in name else None)
+    headers = [
+        Column(each.write.replace("_", "_\n").replace("=", "\n=") or "default", justify="right")
+        for each in estimates
+    ]
+    table = Table(
+        "",
+        *headers,
+        title=title,
+        caption=_CAPTION,
+        caption_justify="left",
+        box=None,
+        pad_edge=False,
+        min_width=72,
+    )
+    for name, *sizes in zip(
+        (*_ROWS, *_PEAKS), *((*each.step_bytes, *each[2:]) for each in estimates), strict=True
+    ):
+        table.add_row(
+            name,
+            *(f"{size / 1e6:,.0f}" for size in sizes),
+            style="bold" if "peak" in name else None,
+        )
     if any(limits):
         table.add_row("fits", *("yes" if each else "no" for each in fits))
-    options = [{**x._asdict(), "step_bytes": x.step_bytes._asdict(), "fits": fit} for x, fit in zip(estimates, fits, strict=True)]
+    options = [
+        {**x._asdict(), "step_bytes": x.step_bytes._asdict(), "fits": fit}
+        for x, fit in zip(estimates, fits, strict=True)
+    ]
     numbers = {
         "options": options,
         "advised": best and best.write,
@@ -55,31 +81,56 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
     }
     where = "GPUs" if limits.device_bytes else "CPUs"
     if not any(limits):
-        verdict = "For a recommendation, pass the free --memory-gb of a host or --device-memory-gb of a GPU."
+        verdict = (
+            "For a recommendation, pass the free --memory-gb of a host or --device-memory-gb of "
+            "a GPU."
+        )
     elif best:
         usage = limits.usage(best, job.ranks_per_host)
-        verdict = f"Cheapest that fits on {where}: {_describe(best)}, in {100 * usage:.0f} % of the memory."
+        verdict = (
+            f"Cheapest that fits on {where}: {_describe(best)}, in {100 * usage:.0f} % of the "
+            "memory."
+        )
         verdict += " That is within the error of the estimate." if usage > _CLOSE else ""
     elif larger:
-        verdict = f"Nothing fits on {where}. With {larger[0] * job.ranks_per_host} or more ranks, {_describe(larger[1])} would fit."
+        verdict = (
+            f"Nothing fits on {where}. With {larger[0] * job.ranks_per_host} or more ranks, "
+            f"{_describe(larger[1])} would fit."
+        )
     else:
         verdict = (
-            f"Nothing fits on {where}, nor would sharding over {max(max_ranks, job.ranks)} ranks. Each rank builds the whole model "
-            "on its host, and needs whole layers on its device: use fewer ranks per host, or a smaller model or batch."
+            f"Nothing fits on {where}, nor would sharding over {max(max_ranks, job.ranks)} ranks. "
+            "Each rank builds the whole model on its host, and needs whole layers on its device: "
+            "use fewer ranks per host, or a smaller model or batch."
         )
     return Report(numbers, table, [*remarks, verdict])
 
 
 def _pipeline(job: Training) -> Iterator[Estimate]:
-    """The longest pipeline that divides the ranks; each stage needs something to train, and each micro-batch a sample."""
-    trained = [0, *itertools.accumulate(any(each.is_trainable for each in layer.weights) for layer in job.layers)]
-    stages = max((count for count in range(2, trained[-1] + 1) if job.ranks % count == 0), default=0)
+    """The longest pipeline that divides the ranks.
+
+    Each stage needs something to train, and each micro-batch a sample.
+    """
+    trained = [
+        0,
+        *itertools.accumulate(
+            any(each.is_trainable for each in layer.weights) for layer in job.layers
+        ),
+    ]
+    stages = max(
+        (count for count in range(2, trained[-1] + 1) if job.ranks % count == 0), default=0
+    )
     if stages and job.batch_size >= job.ranks:
         sizes = [sum(each.size_bytes for each in weights_of([layer])) for layer in job.layers]
-        yield memory.estimate_pipeline(job, partition(sizes, stages, lambda start, end: trained[end] > trained[start]))
+        yield memory.estimate_pipeline(
+            job, partition(sizes, stages, lambda start, end: trained[end] > trained[start])
+        )
 
 
 def _describe(estimate: Estimate) -> str:
     if estimate.write.startswith("pipelined"):
-        return f"tfdist.HierarchicalStrategy({estimate.write}) and PipelineModel(model, schedule='gpipe', balance='parameters')"
+        return (
+            f"tfdist.HierarchicalStrategy({estimate.write}) and PipelineModel(model, "
+            "schedule='gpipe', balance='parameters')"
+        )
     return f"tfdist.distribute({estimate.write})"

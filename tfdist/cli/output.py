@@ -1,6 +1,7 @@
 """Filters a job's output: rank 0's lines, and one report for each distinct failure.
 
-A failing rank reports through the launcher's output, the only channel between hosts; each of its lines starts with a marker.
+A failing rank reports through the launcher's output, the only channel between hosts; each of its
+lines starts with a marker.
 """
 
 import re
@@ -15,29 +16,44 @@ _EXITED = re.compile(rf"{_MARKER}exited (\d+) (\d+)")
 _OUTCOME = re.compile(rf"{_MARKER}outcome \d+ (\w+)")
 _PREFIX = re.compile(r"\[(?:\d+,)?\d+\]<(?:stdout|stderr)>:")  # horovodrun's
 _ERROR = re.compile(r"[\w.]*(Error|Exception|Interrupt|Exit)\b")
-# The launchers' own failure messages, which ours replace: mpirun prints a box between two rules, horovodrun a traceback.
+# The launchers' own failure messages, which ours replace: mpirun prints a box between two rules,
+# horovodrun a traceback.
 _RULE = "-" * 60
 _MPI_FAILED = re.compile(r"(prterun|mpirun) (detected|noticed) that|Primary job +terminated")
-_HOROVOD_FAILED = re.compile(r"Traceback \(most recent call last\):|Process \d+ exit with|Terminating remaining workers")
+_HOROVOD_FAILED = re.compile(
+    r"Traceback \(most recent call last\):|Process \d+ exit with|Terminating remaining workers"
+)
 _OWN_RANK = re.compile(r"RANK=\d+")  # errors that differ only in this number are the same
 _SHOWN_CHARS = 100_000
 _SIGNALS = {each.value: each.name for each in signal.Signals}  # most real-time signals have no name
 
 
 def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> bytes:
-    """Encodes a rank's failure report for `tfdist run`: its host and exit status, then its last lines of output."""
-    ending = f"was killed by {_SIGNALS.get(-code, f'signal {-code}')}" if code < 0 else f"ended with code {code}"
+    """Encodes a rank's failure report for `tfdist run`: its host and exit status, then its last
+    lines of output.
+    """
+    ending = (
+        f"was killed by {_SIGNALS.get(-code, f'signal {-code}')}"
+        if code < 0
+        else f"ended with code {code}"
+    )
     lines = [f"{host} {ending}", *("\n".join(tail).rstrip().split("\n") if tail else ())]
-    return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(errors="replace")
+    return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(
+        errors="replace"
+    )
 
 
 def encode_event(rank: int, event: str, *values: object) -> bytes:
-    """Encodes "started", with the wrapper's process id, host name and ssh address; "exited", with the code; or an "outcome"."""
+    """Encodes "started", with the wrapper's process id, host name and ssh address; "exited", with
+    the code; or an "outcome".
+    """
     return f"{_MARKER}{event} {rank} {' '.join(map(str, values))}\n".encode()
 
 
 class Output:
-    """Splits one output stream of a launcher into text to show, failure reports and the launcher's own messages."""
+    """Splits one output stream of a launcher into text to show, failure reports and the launcher's
+    own messages.
+    """
 
     def __init__(self, launcher: str, *, keeps_prefixes: bool = False) -> None:
         self._keeps_prefixes = keeps_prefixes
@@ -73,7 +89,10 @@ class Output:
         begins, self._begins_line = self._begins_line, True
         for rank, text in _REPORT_LINE.findall(line):
             self.failures.setdefault(int(rank), []).append(text)
-        self.started |= {int(rank): (int(pid), host, address) for rank, pid, host, address in _STARTED.findall(line)}
+        self.started |= {
+            int(rank): (int(pid), host, address)
+            for rank, pid, host, address in _STARTED.findall(line)
+        }
         self.exited |= {int(rank): int(code) for rank, code in _EXITED.findall(line)}
         self.outcomes.update(_OUTCOME.findall(line))
         line, marker, _ = line.partition(_MARKER)
@@ -83,11 +102,17 @@ class Output:
 
     def _filter_horovod(self, line: str) -> str:
         prefix = _PREFIX.match(line)
-        self._in_launcher_message = not prefix and (self._in_launcher_message or bool(_HOROVOD_FAILED.match(line)))
+        self._in_launcher_message = not prefix and (
+            self._in_launcher_message or bool(_HOROVOD_FAILED.match(line))
+        )
         if self._in_launcher_message:
             self.launcher_lines.append(line)
             return ""
-        return line[prefix.end() :] if prefix and not (self._keeps_prefixes and line[prefix.end() :]) else line
+        return (
+            line[prefix.end() :]
+            if prefix and not (self._keeps_prefixes and line[prefix.end() :])
+            else line
+        )
 
     def _filter_mpi(self, line: str) -> str:
         """Holds a rule back until the next line shows whether it is mpirun's or the script's."""
@@ -113,7 +138,8 @@ def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
     reported, text = {line for line in lines if _ERROR.match(line)}, ""
     for rank, (ending, *tail) in sorted(failures.items()):
         last = [line for line in reversed(tail) if line.strip()] or [""]
-        reason = _OWN_RANK.sub("RANK=", next(filter(_ERROR.match, last), last[0]))  # the line that names the error, or the last
+        # The line that names the error, or the last.
+        reason = _OWN_RANK.sub("RANK=", next(filter(_ERROR.match, last), last[0]))
         text += f"Rank {rank} on {ending}"
         if reason in reported:
             text += ", for the same reason.\n"

@@ -50,15 +50,27 @@ class ProbeResult(TypedDict):
 
 def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> list[Interface]:
     """The network interfaces of this host that are up, without loopback."""
-    paths = [path for path in sorted(folder.glob("*")) if path.name != "lo" and _read(path / "operstate") == "up"]
+    paths = [
+        path
+        for path in sorted(folder.glob("*"))
+        if path.name != "lo" and _read(path / "operstate") == "up"
+    ]
     return [
-        {"name": path.name, "mtu_bytes": int(_read(path / "mtu") or 0), "rate_mbit": max(0, int(_read(path / "speed") or 0))}
+        {
+            "name": path.name,
+            "mtu_bytes": int(_read(path / "mtu") or 0),
+            "rate_mbit": max(0, int(_read(path / "speed") or 0)),
+        }
         for path in paths
     ]
 
 
-def probe(communicator: Communicator, strategy: "HierarchicalStrategy | None" = None) -> ProbeResult:
-    """Times a few all-reduces, and checks their result; given a strategy, on its devices and by the path of its gradients."""
+def probe(
+    communicator: Communicator, strategy: "HierarchicalStrategy | None" = None
+) -> ProbeResult:
+    """Times a few all-reduces, and checks their result; given a strategy, on its devices and by the
+    path of its gradients.
+    """
     control, backend = communicator
     if strategy is None:
         times_s, is_right = _time_backend(communicator)
@@ -71,7 +83,9 @@ def probe(communicator: Communicator, strategy: "HierarchicalStrategy | None" = 
     lines = control.all_gather_array(line).tobytes().splitlines()
     return {
         "engine": "tensorflow" if backend.name == "tcp" else backend.name,
-        "sums_by": "NCCL" if strategy and "(NCCL)" in strategy.gradient_path else _library(backend.name),
+        "sums_by": "NCCL"
+        if strategy and "(NCCL)" in strategy.gradient_path
+        else _library(backend.name),
         "ranks": control.size,
         "sum_is_right": is_right,
         "sum_s": sum_s,
@@ -112,7 +126,8 @@ def _read(path: pathlib.Path) -> str:
 def main() -> None:
     """Runs on each rank."""
     strategy = None
-    if expects_gpus(os.environ) or os.environ.get(COLLECTIVES) == "device":  # a strategy gives each rank its own GPUs
+    # A strategy gives each rank its own GPUs.
+    if expects_gpus(os.environ) or os.environ.get(COLLECTIVES) == "device":
         from tfdist.strategy.hierarchical import HierarchicalStrategy
 
         strategy = HierarchicalStrategy()

@@ -4,8 +4,8 @@ rank 0    the script writes to the terminal
 others    its last lines are reported if it fails; warnings that it waits for other ranks are shown at once;
           it writes to the terminal once all lower ranks are lost
 
-An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above, "all" to show every rank's output,
-or "exec" to become the script, with a child as its supervisor.
+An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above,
+"all" to show every rank's output, or "exec" to become the script, with a child as its supervisor.
 """
 
 import collections
@@ -27,7 +27,8 @@ from tfdist.cli.signals import GRACE_PERIOD_S, Supervisor
 from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES, STATE_REFUSED
 
 _LINE_LENGTH = 2_000
-_GRACE_S = 0.5  # when this process exits, mpirun kills rank 0, which may be about to print the same error
+# When this process exits, mpirun kills rank 0, which may be about to print the same error.
+_GRACE_S = 0.5
 _AT_ONCE = re.compile(r"Rank \d+ has waited")
 _IS_FIRST = re.compile(r"\d+ ranks go on after [\d.]+ s\.")  # logged by the lowest remaining rank
 
@@ -50,14 +51,22 @@ def main() -> None:
     reports_events = launcher in ("mpirun", "horovodrun")
     if reports_events:
         host = socket.gethostname()
-        _report(encode_event(rank, "started", os.getpid(), host, os.environ.get("HOROVOD_HOSTNAME") or host))
+        _report(
+            encode_event(
+                rank, "started", os.getpid(), host, os.environ.get("HOROVOD_HOSTNAME") or host
+            )
+        )
     if mode == "exec":
         supervisor.watch(script, lambda: os.getppid() == script)
         if outcome := _take_outcome(saves):
             _report(encode_event(rank, "outcome", outcome))
         return
-    stdout, stderr = (subprocess.PIPE, subprocess.STDOUT) if rank and mode == "first" else (None, None)
-    child = subprocess.Popen(argv, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace")
+    stdout, stderr = (
+        (subprocess.PIPE, subprocess.STDOUT) if rank and mode == "first" else (None, None)
+    )
+    child = subprocess.Popen(
+        argv, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace"
+    )
     tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
     reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
@@ -70,7 +79,10 @@ def main() -> None:
     outcome = _take_outcome(saves)
     if outcome and code not in (LEFT_OUT, STATE_REFUSED):
         if outcome in ("saving", "saved"):  # a script cannot see its own exit code
-            outcome, code = "saving" if code else "saved", FAILED_AFTER if code and not was_terminated else code
+            outcome, code = (
+                "saving" if code else "saved",
+                FAILED_AFTER if code and not was_terminated else code,
+            )
         if launcher:
             _report(encode_event(rank, "outcome", outcome))
     code = code if code >= 0 else 128 - code

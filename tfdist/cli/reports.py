@@ -1,4 +1,6 @@
-"""The reports of `tfdist plan`: each has a table and remarks for people, and numbers for `--json`."""
+"""The reports of `tfdist plan`: each has a table and remarks for people, and numbers for
+`--json`.
+"""
 
 import pathlib
 import re
@@ -27,7 +29,13 @@ from tfdist.plans.doubling import doubling_s
 from tfdist.plans.failures import Failures
 from tfdist.plans.waiting import mean_step_s
 
-_POLICIES = {"every step": {}, **{write.removeprefix("sync=tfdist.sync."): policy for write, (policy, _) in SYNC_POLICIES.items()}}
+_POLICIES = {
+    "every step": {},
+    **{
+        write.removeprefix("sync=tfdist.sync."): policy
+        for write, (policy, _) in SYNC_POLICIES.items()
+    },
+}
 Times = dict[int, dict[str, float]]  # seconds, by number of devices and algorithm
 _MAX_SLOWDOWN = 10.0
 _ADVICE = """Predicted. ms: per step. MB sent: per host. GB: per host, without activations.
@@ -46,11 +54,16 @@ class Report(NamedTuple):
     remarks: Sequence[str] = ()
 
 
-def predict_all_reduce(bucket_bytes: Sequence[int], network: Network, ranks_per_host: int, max_ranks: int) -> Times:
+def predict_all_reduce(
+    bucket_bytes: Sequence[int], network: Network, ranks_per_host: int, max_ranks: int
+) -> Times:
     """The predicted seconds to all-reduce all buckets in sequence."""
     results = {}
     for ranks in _powers(2, max_ranks):
-        hosts = [range(first, min(first + ranks_per_host, ranks)) for first in range(0, ranks, ranks_per_host)]
+        hosts = [
+            range(first, min(first + ranks_per_host, ranks))
+            for first in range(0, ranks, ranks_per_host)
+        ]
         times = [predict_s(hosts, size, network) for size in bucket_bytes]
         results[ranks] = {name: sum(time_s[name] for time_s in times) for name in times[0]}
     return results
@@ -61,16 +74,30 @@ def all_reduce(reduce_s: Times, network: Network, ranks_per_host: int, about: st
     names = list(dict.fromkeys(name for times_s in reduce_s.values() for name in times_s))
     links = f"{_link('inside', network.inside)}; {_link('across', network.across)}"
     caption = f"{links}; adds {network.add_bytes_per_s / 1e6:.0f} MB/s. *: the fastest."
-    table = _table(f"{about}; predicted ms", caption, "devices", *(name.replace("_", " ") for name in names))
+    table = _table(
+        f"{about}; predicted ms", caption, "devices", *(name.replace("_", " ") for name in names)
+    )
     table.pad_edge = False  # or 80 columns cut a name
     for ranks, times_s in reduce_s.items():
         cells = {name: format_ms(time_s) for name, time_s in times_s.items()}
-        cells |= {name: f"[bold green]{cells[name]} *[/]" for name in cells if times_s[name] == min(times_s.values())}
+        cells |= {
+            name: f"[bold green]{cells[name]} *[/]"
+            for name in cells
+            if times_s[name] == min(times_s.values())
+        }
         table.add_row(str(ranks), *(cells.get(name, "-") for name in names))
     largest = max(reduce_s)
-    remarks = [f"The barrier of {largest} devices takes {1000 * doubling_s(largest, ranks_per_host, network):.3g} ms per step."]
-    if times_s := reduce_s.get(2 * ranks_per_host, {}):  # each computes half of the batch, and the all-reduce overlaps
-        remarks.insert(0, f"Two hosts are faster than one if a step on one takes over {format_ms(min(times_s.values()))} ms.")
+    remarks = [
+        f"The barrier of {largest} devices takes "
+        f"{1000 * doubling_s(largest, ranks_per_host, network):.3g} ms per step."
+    ]
+    # Each computes half of the batch, and the all-reduce overlaps.
+    if times_s := reduce_s.get(2 * ranks_per_host, {}):
+        remarks.insert(
+            0,
+            "Two hosts are faster than one if a step on one takes over "
+            f"{format_ms(min(times_s.values()))} ms.",
+        )
     return Report(reduce_s, table, remarks)
 
 
@@ -78,9 +105,18 @@ def _link(name: str, link: Link) -> str:
     return f"{name} hosts: {1e6 * link.latency_s:.0f} us, {link.bytes_per_s / 1e6:.0f} MB/s"
 
 
-def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: float, max_ranks: int) -> Report:
+def failures(
+    mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: float, max_ranks: int
+) -> Report:
     """Reports the cost of failures, from 4 ranks on; slowdowns are capped at 10."""
-    names = ("ranks", "failures per day", "checkpoint every", "overhead *", "if hourly *", "with --min-np *")
+    names = (
+        "ranks",
+        "failures per day",
+        "checkpoint every",
+        "overhead *",
+        "if hourly *",
+        "with --min-np *",
+    )
     title = "Cost of failures, with CheckpointAndResume or --min-np"
     results, table = {}, _table(title, "* relative to training without failures.", *names)
     for ranks in _powers(4, max_ranks):
@@ -91,67 +127,143 @@ def failures(mtbf_h: float, checkpoint_s: float, restart_s: float, pause_s: floa
             "slowdown_in_place": cost.slowdown_in_place(pause_s),
         }
         slowdowns = {name: min(slowdown, _MAX_SLOWDOWN) for name, slowdown in slowdowns.items()}
-        results[ranks] = {"failures_a_day": 86400 / cost.job_mtbf_s, "interval_s": cost.interval_s, **slowdowns}
-        more = [f"{100 * (each - 1):.3g} %" if each < _MAX_SLOWDOWN else f"over {_MAX_SLOWDOWN:g} x" for each in slowdowns.values()]
-        table.add_row(str(ranks), f"{86400 / cost.job_mtbf_s:.2g}", f"{cost.interval_s / 60:.3g} min", *more)
+        results[ranks] = {
+            "failures_a_day": 86400 / cost.job_mtbf_s,
+            "interval_s": cost.interval_s,
+            **slowdowns,
+        }
+        more = [
+            f"{100 * (each - 1):.3g} %" if each < _MAX_SLOWDOWN else f"over {_MAX_SLOWDOWN:g} x"
+            for each in slowdowns.values()
+        ]
+        table.add_row(
+            str(ranks), f"{86400 / cost.job_mtbf_s:.2g}", f"{cost.interval_s / 60:.3g} min", *more
+        )
     return Report(results, table)
 
 
 def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s: float) -> Report:
     """Reports the step time and the bytes that a rank sends under each sync policy."""
-    title = f"Steps of {1000 * step_s:.4g} ms +/- {1000 * spread_s:.4g} ms, by sync policy; ms (MB sent)"
+    title = (
+        f"Steps of {1000 * step_s:.4g} ms +/- {1000 * spread_s:.4g} ms, by sync policy; ms (MB "
+        "sent)"
+    )
     caption = "With the fastest all-reduce; under 'every step' it overlaps with the backward pass."
     results, table = {}, _table(title, caption, "devices", *_POLICIES)
     for ranks, times_s in reduce_s.items():
         results[ranks] = {
             name: {
                 "step_s": mean_step_s(ranks, step_s, spread_s, min(times_s.values()), **policy),
-                "sent_bytes": 2 * gradient_bytes * (ranks - 1) / ranks / policy.get("every_steps", 1),
+                "sent_bytes": 2
+                * gradient_bytes
+                * (ranks - 1)
+                / ranks
+                / policy.get("every_steps", 1),
             }
             for name, policy in _POLICIES.items()
         }
-        cells = [f"{1000 * each['step_s']:.4g} ({each['sent_bytes'] / 1e6:.3g})" for each in results[ranks].values()]
+        cells = [
+            f"{1000 * each['step_s']:.4g} ({each['sent_bytes'] / 1e6:.3g})"
+            for each in results[ranks].values()
+        ]
         table.add_row(str(ranks), *cells)
     return Report(results, table)
 
 
-def advice(job: Job, compressions: Mapping[str, Compression], found: NetworkEstimate, memory_bytes: float | None) -> Report:
+def advice(
+    job: Job,
+    compressions: Mapping[str, Compression],
+    found: NetworkEstimate,
+    memory_bytes: float | None,
+) -> Report:
     """Compares all settings, and recommends one."""
     from tfdist.cluster.devices import known_devices  # it starts TensorFlow
 
-    has_gpus, exchange_s = bool(known_devices("GPU")), EXCHANGE_S if found.exchange_s is None else found.exchange_s
-    job = job._replace(exchange_s=exchange_s, copy_s=0 if has_gpus else COPY_PASSES / found.network.add_bytes_per_s)
-    compressions = {name: each for name, each in compressions.items() if name != "none" or not has_gpus}
+    has_gpus, exchange_s = (
+        bool(known_devices("GPU")),
+        EXCHANGE_S if found.exchange_s is None else found.exchange_s,
+    )
+    job = job._replace(
+        exchange_s=exchange_s, copy_s=0 if has_gpus else COPY_PASSES / found.network.add_bytes_per_s
+    )
+    compressions = {
+        name: each for name, each in compressions.items() if name != "none" or not has_gpus
+    }
     settings = predict_settings(job, found.network, compressions)
-    safe = [each for each in settings if "fp16" not in each.write]  # bf16 sends as little, and needs no loss scaling
-    best = [advise([each for each in safe if each.changes <= changes], memory_bytes) for changes in range(len(CHANGES))]
+    # bf16 sends as little, and needs no loss scaling.
+    safe = [each for each in settings if "fp16" not in each.write]
+    best = [
+        advise([each for each in safe if each.changes <= changes], memory_bytes)
+        for changes in range(len(CHANGES))
+    ]
     shown, advised = [each for each in settings if ", " not in each.write or each in best], best[-1]
     step = f"{format_ms(job.step_s)} ms +/- {format_ms(job.spread_s)}"
     title = f"hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, step of one rank: {step}"
-    table = _table(title, _ADVICE, Column("setting", no_wrap=True), "ms", "likely", "MB sent", "GB", Column("changes"))
+    table = _table(
+        title,
+        _ADVICE,
+        Column("setting", no_wrap=True),
+        "ms",
+        "likely",
+        "MB sent",
+        "GB",
+        Column("changes"),
+    )
     table.box, table.pad_edge = None, False
     for each in shown:
-        times = format_ms(each.step_s), f"{each.low_s / each.step_s - 1:+.0%} {each.high_s / each.step_s - 1:+.0%}"
+        times = (
+            format_ms(each.step_s),
+            f"{each.low_s / each.step_s - 1:+.0%} {each.high_s / each.step_s - 1:+.0%}",
+        )
         name = re.sub(r"\w+=tfdist\.\w+\.", "", each.write).replace(", ", ",\n  ") or "default"
-        table.add_row(name, *times, f"{each.sent_bytes / 1e6:.3g}", f"{each.memory_bytes / 1e9:.3g}", CHANGES[each.changes])
-    results = {"settings": [each._asdict() for each in settings], "advised": advised and advised.write, "job": job._asdict()}
+        table.add_row(
+            name,
+            *times,
+            f"{each.sent_bytes / 1e6:.3g}",
+            f"{each.memory_bytes / 1e9:.3g}",
+            CHANGES[each.changes],
+        )
+    results = {
+        "settings": [each._asdict() for each in settings],
+        "advised": advised and advised.write,
+        "job": job._asdict(),
+    }
     codecs = {"compressions": {name: each._asdict() for name, each in compressions.items()}}
-    basis = "Codecs were timed on this machine's CPUs" + ("; on GPUs they may be far below the range." if has_gpus else ".")
+    basis = "Codecs were timed on this machine's CPUs" + (
+        "; on GPUs they may be far below the range." if has_gpus else "."
+    )
     basis += f" An overhead of {format_ms(exchange_s)} ms per exchange "
-    basis += "is assumed: run this in a job, without --network, to measure it." if found.exchange_s is None else "was measured."
+    basis += (
+        "is assumed: run this in a job, without --network, to measure it."
+        if found.exchange_s is None
+        else "was measured."
+    )
     return Report({**results, **codecs}, table, [basis, *_recommend(shown, best, memory_bytes)])
 
 
-def _recommend(settings: Sequence[Setting], best: Sequence[Setting | None], memory_bytes: float | None) -> Iterator[str]:
-    """The recommendation, and milder alternatives to it; `best` has the choice for each limit on what may change."""
+def _recommend(
+    settings: Sequence[Setting], best: Sequence[Setting | None], memory_bytes: float | None
+) -> Iterator[str]:
+    """The recommendation, and milder alternatives to it; `best` has the choice for each limit on
+    what may change.
+    """
     advised = best[-1]
     if advised is None:
-        yield "Nothing fits into this memory: use a smaller model, an optimizer with less state, or more hosts."
+        yield (
+            "Nothing fits into this memory: use a smaller model, an optimizer with less state, "
+            "or more hosts."
+        )
         return
-    large = [each.write or "default" for each in settings if memory_bytes and each.memory_bytes > memory_bytes]
+    large = [
+        each.write or "default"
+        for each in settings
+        if memory_bytes and each.memory_bytes > memory_bytes
+    ]
     if large:
         yield f"Too large for {(memory_bytes or 0) / 1e9:g} GB per host: {', '.join(large)}."
-    if any("compression" in each.write for each in settings) and not any("powersgd" in each.write for each in settings):
+    if any("compression" in each.write for each in settings) and not any(
+        "powersgd" in each.write for each in settings
+    ):
         yield "PowerSGD is left out: it compresses matrices, and a list of sizes has none."
     if any(each.write == DGC for each in settings):
         yield "DGC replaces your optimizer with momentum SGD. Its figures hold after its warm-up."
@@ -166,12 +278,28 @@ def _recommend(settings: Sequence[Setting], best: Sequence[Setting | None], memo
 
 def _describe(setting: Setting) -> str:
     call = "model.compile" if setting.write == DGC else "tfdist.distribute"
-    what = f"{call}({setting.write})" if "=" in setting.write else setting.write or "the default settings"
-    return f"{what}, {format_ms(setting.step_s)} ms per step ({format_ms(setting.low_s)} to {format_ms(setting.high_s)})"
+    what = (
+        f"{call}({setting.write})"
+        if "=" in setting.write
+        else setting.write or "the default settings"
+    )
+    return (
+        f"{what}, {format_ms(setting.step_s)} ms per step ({format_ms(setting.low_s)} to "
+        f"{format_ms(setting.high_s)})"
+    )
 
 
-def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, network: Network, step_s: float | None) -> Report:
-    """Compares the ways to divide the ranks into pipelines; runs the model's layers to time them."""
+def layouts(
+    model: str,
+    batch_size: int,
+    hosts: int,
+    ranks_per_host: int,
+    network: Network,
+    step_s: float | None,
+) -> Report:
+    """Compares the ways to divide the ranks into pipelines; runs the model's layers to time
+    them.
+    """
     from tfdist.cli.sources.gradients import load_model
     from tfdist.cli.sources.layers import measure_layers  # it starts TensorFlow
     from tfdist.cluster.devices import known_devices
@@ -179,9 +307,14 @@ def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, networ
 
     profile = measure_layers(load_model(model))
     profile = profile if step_s is None else profile.with_step(batch_size, step_s)
-    results = predict_layouts(profile, batch_size, hosts, ranks_per_host, network, share_cores=not known_devices("GPU"))
+    results = predict_layouts(
+        profile, batch_size, hosts, ranks_per_host, network, share_cores=not known_devices("GPU")
+    )
     if not results:
-        message = "Each pipeline needs at least one sample of a batch: raise --batch-size, or lower --hosts."
+        message = (
+            "Each pipeline needs at least one sample of a batch: raise --batch-size, or lower "
+            "--hosts."
+        )
         raise InvalidArgumentError(message, batch_size=batch_size, ranks=hosts * ranks_per_host)
     title = f"hosts: {hosts}, ranks per host: {ranks_per_host}, batch size: {batch_size}"
     names = ("pipelines", "stages", "micro-batches", "ms per step", "GB")
@@ -191,8 +324,9 @@ def layouts(model: str, batch_size: int, hosts: int, ranks_per_host: int, networ
         table.add_row(*numbers, format_ms(each.step_s), f"{each.weight_bytes / 1e9:.3g}")
     best = min(results, key=lambda layout: layout.step_s)
     remark = (
-        f"Best: tfdist.HierarchicalStrategy(pipelined={best.stages}) and PipelineModel(model, schedule='1f1b', "
-        f"microbatches={best.microbatches}), {format_ms(best.step_s)} ms per step."
+        f"Best: tfdist.HierarchicalStrategy(pipelined={best.stages}) and PipelineModel(model, "
+        f"schedule='1f1b', microbatches={best.microbatches}), {format_ms(best.step_s)} ms per "
+        "step."
     )
     if best.stages == 1:
         remark = "Best: no pipeline. Use one if the model does not fit into a device."
@@ -208,7 +342,12 @@ def draw(reduce_s: Times, model: str, path: pathlib.Path) -> None:
     for name in dict.fromkeys(name for times_s in reduce_s.values() for name in times_s):
         points = [(ranks, times_s[name]) for ranks, times_s in reduce_s.items() if name in times_s]
         panel.plot(*zip(*points, strict=True), marker="o", markersize=3, label=name)
-    panel.set(yscale="log", xlabel="devices", ylabel="predicted time, s", title=f"Gradient all-reduce of {model}")
+    panel.set(
+        yscale="log",
+        xlabel="devices",
+        ylabel="predicted time, s",
+        title=f"Gradient all-reduce of {model}",
+    )
     panel.title.set_parse_math(False)
     panel.set_xscale("log", base=2)
     panel.legend()
@@ -221,7 +360,9 @@ def _table(title: str, caption: str, *columns: str | Column) -> Table:
 
 
 def _powers(base: int, largest: int) -> list[int]:
-    return [base**exponent for exponent in range(1, largest.bit_length()) if base**exponent <= largest]
+    return [
+        base**exponent for exponent in range(1, largest.bit_length()) if base**exponent <= largest
+    ]
 
 
 def format_ms(time_s: float) -> str:

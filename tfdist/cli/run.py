@@ -25,31 +25,58 @@ from tfdist.cluster.launch import KEY, STALL_TIMEOUT, timeout_s
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError
 
-# TF_CPP_MIN_LOG_LEVEL: hide the build notes, and in elastic jobs also the 90 lines of warnings for each lost rank.
+# TF_CPP_MIN_LOG_LEVEL: hide the build notes, and in elastic jobs also the 90 lines of warnings for
+# each lost rank.
 _WARNINGS, _ERRORS = "1", "2"
 
 
 def run(
-    argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
+    argv: Annotated[
+        list[str],
+        typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments."),
+    ],
     processes: Annotated[
         int,
         typer.Option(
-            "-np", "-n", "--processes", min=0, help="Number of processes; 0 means one per slot of -H, or one without hosts."
+            "-np",
+            "-n",
+            "--processes",
+            min=0,
+            help="Number of processes; 0 means one per slot of -H, or one without hosts.",
         ),
     ] = 0,
     min_processes: Annotated[
-        int, typer.Option("--min-np", min=0, help="Minimum number of workers in elastic training; 0 disables elastic training.")
+        int,
+        typer.Option(
+            "--min-np",
+            min=0,
+            help="Minimum number of workers in elastic training; 0 disables elastic training.",
+        ),
     ] = 0,
     max_processes: Annotated[
-        int, typer.Option("--max-np", min=0, help="With --min-np: add and replace workers up to this number; 0 adds none.")
+        int,
+        typer.Option(
+            "--max-np",
+            min=0,
+            help="With --min-np: add and replace workers up to this number; 0 adds none.",
+        ),
     ] = 0,
     host_script: Annotated[
-        str, typer.Option("--host-discovery-script", help="With --max-np: a script that prints one host per line, such as a:2.")
+        str,
+        typer.Option(
+            "--host-discovery-script",
+            help="With --max-np: a script that prints one host per line, such as a:2.",
+        ),
     ] = "",
     patience_s: Annotated[
         float,
         typer.Option(
-            "--drop-slow-s", min=0, help="With --min-np: evict a worker that stalls the job for this many seconds; 0 disables it."
+            "--drop-slow-s",
+            min=0,
+            help=(
+                "With --min-np: evict a worker that stalls the job for this many seconds; 0 "
+                "disables it."
+            ),
         ),
     ] = 0,
     hosts: Annotated[
@@ -57,34 +84,72 @@ def run(
         typer.Option(
             "-H",
             "--hosts",
-            help="Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: the Slurm allocation, or this host.",
+            help=(
+                "Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: the Slurm "
+                "allocation, or this host."
+            ),
         ),
     ] = None,
-    hostfile: Annotated[pathlib.Path | None, typer.Option(help="A file with one host per line, such as: a slots=2.")] = None,
-    launcher: Annotated[str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")] = "auto",
-    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
-    all_output: Annotated[bool, typer.Option("--all-output", help="Show the output of every rank, not only rank 0.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the launch command and exit.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the launch command as JSON and exit.")] = False,
-    grace_period: Annotated[float, typer.Option(min=0, help="Seconds between SIGTERM and SIGKILL.")] = GRACE_PERIOD_S,
+    hostfile: Annotated[
+        pathlib.Path | None, typer.Option(help="A file with one host per line, such as: a slots=2.")
+    ] = None,
+    launcher: Annotated[
+        str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")
+    ] = "auto",
+    interface: Annotated[
+        str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")
+    ] = "",
+    ssh_port: Annotated[
+        int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")
+    ] = 0,
+    all_output: Annotated[
+        bool, typer.Option("--all-output", help="Show the output of every rank, not only rank 0.")
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the launch command and exit.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the launch command as JSON and exit.")
+    ] = False,
+    grace_period: Annotated[
+        float, typer.Option(min=0, help="Seconds between SIGTERM and SIGKILL.")
+    ] = GRACE_PERIOD_S,
     stall_timeout: Annotated[
         float | None,
-        typer.Option(min=0, help="Abort if a rank stalls for this many seconds; 0 means no limit. Default: 1800 in fit."),
+        typer.Option(
+            min=0,
+            help=(
+                "Abort if a rank stalls for this many seconds; 0 means no limit. Default: 1800 "
+                "in fit."
+            ),
+        ),
     ] = None,
 ) -> None:
     """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
 
     tfdist run -np 2 train.py --epochs 3
     """
-    settings = {} if stall_timeout is None else {STALL_TIMEOUT: f"{stall_timeout:f}".rstrip("0").rstrip(".")}
+    settings = (
+        {}
+        if stall_timeout is None
+        else {STALL_TIMEOUT: f"{stall_timeout:f}".rstrip("0").rstrip(".")}
+    )
     try:
         timeout_s({**os.environ, **settings}, STALL_TIMEOUT, 0)
         names = _given_hosts(hosts, hostfile) or read_allocation(os.environ, processes)
         if host_script and not names:
             names, processes = first_hosts(host_script, processes, min_processes, max_processes)
         job = Job(
-            processes, names, tuple(argv), interface, ssh_port, min_processes, max_processes, host_script, patience_s, grace_period
+            processes,
+            names,
+            tuple(argv),
+            interface,
+            ssh_port,
+            min_processes,
+            max_processes,
+            host_script,
+            patience_s,
+            grace_period,
         )
         chosen = choose(job, launcher)
     except (OSError, ValueError) as error:
@@ -92,20 +157,39 @@ def run(
     # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
     mode = "exec" if chosen == "mpirun" and job.min_processes else "all" if all_output else "first"
     follows = chosen != "none"
-    rank_argv = ("-m", "tfdist.cli.rank", f"--job={chosen},{mode},{grace_period:g}", *script_argv(job.argv, sys.executable))
-    start, variables = job_command(dataclasses.replace(job, argv=rank_argv) if follows else job, chosen, settings)
+    rank_argv = (
+        "-m",
+        "tfdist.cli.rank",
+        f"--job={chosen},{mode},{grace_period:g}",
+        *script_argv(job.argv, sys.executable),
+    )
+    start, variables = job_command(
+        dataclasses.replace(job, argv=rank_argv) if follows else job, chosen, settings
+    )
     if as_json:
-        typer.echo(json.dumps({"launcher": chosen, "processes": job.size, "command": start, "environ": variables}, indent=1))
+        typer.echo(
+            json.dumps(
+                {"launcher": chosen, "processes": job.size, "command": start, "environ": variables},
+                indent=1,
+            )
+        )
         return
-    typer.echo("+ " + shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start]), err=True)
+    typer.echo(
+        "+ " + shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start]),
+        err=True,
+    )
     for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
         typer.echo(remark, err=True)
     environ = {**os.environ, **variables}
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
-        typer.echo(f"WARNING: {KEY} is not forwarded: horovodrun would expose it to every user of a host.", err=True)
+        typer.echo(
+            f"WARNING: {KEY} is not forwarded: horovodrun would expose it to every user of a host.",
+            err=True,
+        )
     if chosen == "horovodrun" and job.hosts and "SLURM_JOB_ID" in environ:
-        environ.pop("CUDA_VISIBLE_DEVICES", None)  # it forwards everything, and these are the GPUs of the first node only
+        # It forwards everything, and these are the GPUs of the first node only.
+        environ.pop("CUDA_VISIBLE_DEVICES", None)
     if dry_run:
         return
     if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
@@ -123,28 +207,49 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
     if hostfile is None:
         return names
     if names:
-        raise InvalidArgumentError("Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile))
+        raise InvalidArgumentError(
+            "Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile)
+        )
     if not (names := read_hostfile(decode(hostfile.read_bytes()), str(hostfile))):
-        raise InvalidArgumentError("The host file names no host: write one per line, such as: a slots=2.", hostfile=str(hostfile))
+        raise InvalidArgumentError(
+            "The host file names no host: write one per line, such as: a slots=2.",
+            hostfile=str(hostfile),
+        )
     return names
 
 
-def job_command(job: Job, launcher: str, settings: dict[str, str] | None = None) -> tuple[list[str], dict[str, str]]:
+def job_command(
+    job: Job, launcher: str, settings: dict[str, str] | None = None
+) -> tuple[list[str], dict[str, str]]:
     """The command line and the extra environment variables that start a job with this Python."""
     # mpirun gives a script a terminal, also where its output goes to a file.
     level = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
     if launcher != "none":
-        level["PYTHONHASHSEED"] = "0"  # or each process would have its own order of a set, such as that of a vocabulary
+        # Or each process would have its own order of a set, such as that of a vocabulary.
+        level["PYTHONHASHSEED"] = "0"
     wanted = level if sys.stdout.isatty() else level | {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
-    quiet = {name: value for name, value in wanted.items() if name not in os.environ} | (settings or {})
+    quiet = {name: value for name, value in wanted.items() if name not in os.environ} | (
+        settings or {}
+    )
     environ = {"PATH": "", **os.environ, **quiet}
-    start, variables = command(job, launcher, sys.executable, find_program(launcher) or launcher, environ, root=os.geteuid() == 0)
+    start, variables = command(
+        job,
+        launcher,
+        sys.executable,
+        find_program(launcher) or launcher,
+        environ,
+        root=os.geteuid() == 0,
+    )
     return start, quiet | variables
 
 
 def inherited_environ(launcher: str) -> dict[str, str]:
-    """This process's environment; without the key for horovodrun, which would put it on a command line that all users can read."""
-    return {name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY}
+    """This process's environment; without the key for horovodrun, which would put it on a command
+    line that all users can read.
+    """
+    return {
+        name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY
+    }
 
 
 def _read_script(job: Job) -> str:
@@ -153,29 +258,50 @@ def _read_script(job: Job) -> str:
     if path.suffix != ".py" or not path.is_file():
         return ""
     text = path.read_text(errors="replace")
-    beside = [path.with_name(f"{name}.py") for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE)]
-    return "\n".join([text, *(each.read_text(errors="replace") for each in beside if each.is_file())])
+    beside = [
+        path.with_name(f"{name}.py")
+        for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE)
+    ]
+    return "\n".join(
+        [text, *(each.read_text(errors="replace") for each in beside if each.is_file())]
+    )
 
 
 def find_program(name: str) -> str | None:
-    """Finds a program, in this Python's environment first. The launcher "tensorflow" is a module that Python runs."""
+    """Finds a program, in this Python's environment first.
+
+    The launcher "tensorflow" is a module that Python runs.
+    """
     if name == "tensorflow":
         return sys.executable
-    return shutil.which(name, path=os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]))
+    return shutil.which(
+        name,
+        path=os.pathsep.join(
+            [str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]
+        ),
+    )
 
 
 def installed() -> dict[str, bool]:
     """Whether each launcher is installed, together with its package."""
-    return {name: bool(find_program(name) and importlib.util.find_spec(entry.package)) for name, entry in LAUNCHERS.items()}
+    return {
+        name: bool(find_program(name) and importlib.util.find_spec(entry.package))
+        for name, entry in LAUNCHERS.items()
+    }
 
 
 def choose(job: Job, launcher: str) -> str:
     """Resolves "auto", and refuses a launcher that cannot start the job."""
     if launcher == "auto":
         gpus = count_gpus()
-        launcher = choose_launcher(job, installed() | {"nccl": bool(gpus) and _horovod_has_nccl()}, gpus)
+        launcher = choose_launcher(
+            job, installed() | {"nccl": bool(gpus) and _horovod_has_nccl()}, gpus
+        )
     if launcher not in ("none", *LAUNCHERS):
-        raise InvalidArgumentError(f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.", launcher=launcher)
+        raise InvalidArgumentError(
+            f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.",
+            launcher=launcher,
+        )
     if job.min_processes and launcher not in ("tensorflow", "mpirun"):
         message = "This launcher stops all processes when one is lost: omit --launcher."
         raise InvalidArgumentError(message, launcher=launcher, min_np=job.min_processes)
@@ -183,12 +309,21 @@ def choose(job: Job, launcher: str) -> str:
         message = "mpirun survives lost workers, but cannot add any: omit --launcher or --max-np."
         raise InvalidArgumentError(message, launcher=launcher, max_np=job.max_processes)
     if job.has_ipv6 and launcher != "tensorflow":
-        message = "This launcher does not support IPv6 addresses: use host names, or omit --launcher."
+        message = (
+            "This launcher does not support IPv6 addresses: use host names, or omit --launcher."
+        )
         raise InvalidArgumentError(message, launcher=launcher, hosts=job.hosts)
     if launcher == "none" and job.size > 1:
-        raise InvalidArgumentError("Several processes need a launcher: omit --launcher none.", launcher=launcher, np=job.size)
+        raise InvalidArgumentError(
+            "Several processes need a launcher: omit --launcher none.",
+            launcher=launcher,
+            np=job.size,
+        )
     if launcher == "tensorflow" and job.interface:
-        message = "This launcher does not support --interface: pass -H the addresses of the network to use."
+        message = (
+            "This launcher does not support --interface: pass -H the addresses of the network to "
+            "use."
+        )
         raise InvalidArgumentError(message, launcher=launcher, interface=job.interface)
     return launcher
 
@@ -196,5 +331,9 @@ def choose(job: Job, launcher: str) -> str:
 def _horovod_has_nccl() -> bool:
     """By the symbols of its library; importing it would take seconds."""
     spec = importlib.util.find_spec("horovod")
-    libraries = pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so") if spec and spec.origin else ()
+    libraries = (
+        pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so")
+        if spec and spec.origin
+        else ()
+    )
     return any(b"ncclAllReduce" in library.read_bytes() for library in libraries)

@@ -1,4 +1,6 @@
-"""Delivers signals to a rank's script, and kills it after the grace period or when its launcher is gone."""
+"""Delivers signals to a rank's script, and kills it after the grace period or when its launcher is
+gone.
+"""
 
 import collections
 import contextlib
@@ -12,7 +14,9 @@ from collections.abc import Callable
 
 GRACE_PERIOD_S = 25.0  # within the 30 s that Kubernetes and Slurm give by default
 STOP = signal.SIGURG
-"""Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job, and scripts ignore it."""
+"""Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job,
+and scripts ignore it.
+"""
 _ORPHAN_S = 2.0
 _PAUSE_S = 0.05
 
@@ -24,11 +28,15 @@ def send(pid: int, number: int) -> None:
 
 
 def kill_tree(pid: int) -> None:
-    """Kills a process and, on Linux, its descendants: a rank may be a shell script that has started Python."""
+    """Kills a process and, on Linux, its descendants: a rank may be a shell script that has started
+    Python.
+    """
     children = collections.defaultdict(list)
     for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
         with contextlib.suppress(OSError, IndexError):
-            children[int(pathlib.Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[1])].append(int(name))
+            children[
+                int(pathlib.Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[1])
+            ].append(int(name))
     tree = [pid]
     for each in tree:
         tree += children.pop(each, [])
@@ -65,7 +73,9 @@ class Supervisor:
         self._kill_s = min(self._kill_s, time.monotonic() + self._grace_period_s)
 
     def linger(self) -> None:
-        """Waits out the grace period, since mpirun and horovodrun kill all ranks as soon as one exits with an error."""
+        """Waits out the grace period, since mpirun and horovodrun kill all ranks as soon as one
+        exits with an error.
+        """
         while self.received == {STOP} and time.monotonic() < self._kill_s:
             if signal.SIGTERM in self._pending or self._is_orphan():
                 return

@@ -10,11 +10,27 @@ from tfdist.cli.signals import GRACE_PERIOD_S
 from tfdist.cluster.launch import KEY, MIN_RANKS, PATIENCE
 from tfdist.errors import InvalidArgumentError
 
-# Prefixes of the variables that are forwarded to other hosts; horovodrun forwards the whole environment itself.
-_FORWARDED = ("CUDA_", "HOROVOD_", "KERAS_", "LD_LIBRARY_PATH", "NCCL_", "OMP_", "PATH", "PYTHON", "TF_", "TFDIST_", "XLA_")
+# Prefixes of the variables that are forwarded to other hosts; horovodrun forwards the whole
+# environment itself.
+_FORWARDED = (
+    "CUDA_",
+    "HOROVOD_",
+    "KERAS_",
+    "LD_LIBRARY_PATH",
+    "NCCL_",
+    "OMP_",
+    "PATH",
+    "PYTHON",
+    "TF_",
+    "TFDIST_",
+    "XLA_",
+)
 _MAX_PER_HOST = 1024
-# Without keep-alives ssh would wait forever for an unreachable host; with these it exits after 30 s.
-_SSH_OPTIONS = "-o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10 -o ServerAliveCountMax=3".split()
+# Without keep-alives ssh would wait forever for an unreachable host; with these it exits after 30
+# s.
+_SSH_OPTIONS = (
+    "-o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10 -o ServerAliveCountMax=3"
+).split()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -22,14 +38,17 @@ class Job:
     """A script, and the processes and hosts to run it on."""
 
     processes: int  # in total; 0 for one per host, or one for each slot of hosts given as "a:2"
-    hosts: tuple[str, ...]  # names, or names and slots, such as ("a:2", "b:2"); empty for this machine
+    # Names, or names and slots, such as ("a:2", "b:2"); empty for this machine.
+    hosts: tuple[str, ...]
     argv: tuple[str, ...]  # the script and its arguments
     interface: str = ""  # for all traffic between hosts; "" lets the launcher choose
     ssh_port: int = 0  # where sshd listens on the hosts; 0 for ssh's own choice
-    min_processes: int = 0  # the job survives lost workers while so many remain; 0: it ends with the first
+    # The job survives lost workers while so many remain; 0: it ends with the first.
+    min_processes: int = 0
     max_processes: int = 0  # workers are added while it runs, up to so many; 0: none
     host_script: str = ""  # a program that prints the hosts, one per line, as a:2; "" for `hosts`
-    patience_s: float = 0.0  # how long a worker may stall the others before it is dropped; 0: forever
+    # How long a worker may stall the others before it is dropped; 0: forever.
+    patience_s: float = 0.0
     grace_period_s: float = GRACE_PERIOD_S  # from SIGTERM to SIGKILL
 
     def __post_init__(self) -> None:
@@ -38,26 +57,40 @@ class Job:
         if self.processes < 0:
             raise InvalidArgumentError("-np must be positive.", np=self.processes)
         if self.min_processes > self.size:
-            raise InvalidArgumentError("-np must be at least --min-np.", np=self.size, min_np=self.min_processes)
+            raise InvalidArgumentError(
+                "-np must be at least --min-np.", np=self.size, min_np=self.min_processes
+            )
         if self.max_processes and not (self.min_processes and self.max_processes >= self.size):
             message = "--max-np needs --min-np, and must be at least -np."
-            raise InvalidArgumentError(message, np=self.size, min_np=self.min_processes, max_np=self.max_processes)
+            raise InvalidArgumentError(
+                message, np=self.size, min_np=self.min_processes, max_np=self.max_processes
+            )
         if self.patience_s and not self.min_processes:
             raise InvalidArgumentError("--drop-slow-s needs --min-np.", drop_slow_s=self.patience_s)
         if self.host_script and not self.max_processes:
-            raise InvalidArgumentError("--host-discovery-script needs --max-np.", host_discovery_script=self.host_script)
+            raise InvalidArgumentError(
+                "--host-discovery-script needs --max-np.", host_discovery_script=self.host_script
+            )
         if not 0 <= self.grace_period_s < math.inf or math.isnan(self.patience_s):
             message = "--grace-period and --drop-slow-s must be numbers of seconds."
-            raise InvalidArgumentError(message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s)
+            raise InvalidArgumentError(
+                message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s
+            )
         most = max(self.size, 0 if self.host_script else self.max_processes)
         if max((min(count, most) for _, count in self.slots), default=most) > _MAX_PER_HOST:
-            message = f"A host runs at most {_MAX_PER_HOST} processes: start fewer, or add hosts with -H."
+            message = (
+                f"A host runs at most {_MAX_PER_HOST} processes: start fewer, or add hosts with -H."
+            )
             raise InvalidArgumentError(message, np=most, hosts=self.hosts)
         total_slots = sum(count for _, count in self.slots)
         wanted = max(self.processes, 0 if self.host_script else self.max_processes)
         if self.hosts and total_slots < wanted:
-            message = f"The hosts have only {total_slots} slots: lower -np, or add slots, as in -H a:2."
-            raise InvalidArgumentError(message, np=self.processes, max_np=self.max_processes, hosts=self.hosts)
+            message = (
+                f"The hosts have only {total_slots} slots: lower -np, or add slots, as in -H a:2."
+            )
+            raise InvalidArgumentError(
+                message, np=self.processes, max_np=self.max_processes, hosts=self.hosts
+            )
 
     @property
     def slots(self) -> list[tuple[str, int]]:
@@ -67,7 +100,9 @@ class Job:
 
     @property
     def has_ipv6(self) -> bool:
-        """Whether a host is an IPv6 address, which mpirun and horovodrun would cut at its first colon."""
+        """Whether a host is an IPv6 address, which mpirun and horovodrun would cut at its first
+        colon.
+        """
         return any(":" in name for name, _ in self.slots)
 
     @property
@@ -84,7 +119,8 @@ def ssh_command(job: Job, host: str, line: str) -> list[str]:
 def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
     """The best installed launcher; "tensorflow", which needs nothing installed, comes last.
 
-    `works` says whether each launcher is installed, and under "nccl" whether Horovod was built with it.
+    `works` says whether each launcher is installed, and under "nccl" whether Horovod was built with
+    it.
     """
     if job.min_processes:
         return "tensorflow"  # other launchers end all processes when one fails
@@ -93,57 +129,123 @@ def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
     if job.size == 1 and not job.hosts:
         return "none"
     # On GPUs, TensorFlow's NCCL serves every launcher but horovodrun, which has to bring its own.
-    order = ("mpirun", "horovodrun") if not gpus or works.get("nccl") or job.interface else ("mpirun",)
+    order = (
+        ("mpirun", "horovodrun") if not gpus or works.get("nccl") or job.interface else ("mpirun",)
+    )
     return next((launcher for launcher in order if works.get(launcher)), "tensorflow")
 
 
 def remarks(job: Job, script: str, cores: int, gpus: int) -> Iterator[str]:
-    """Notes and warnings about a job on this machine; `script` is its source code, or "" if unknown."""
+    """Notes and warnings about a job on this machine; `script` is its source code, or "" if
+    unknown.
+    """
     if job.size > 1 and not job.hosts and not gpus and cores < 8 * job.size:
-        yield f"{job.size} processes share the {cores} cores of this machine: good for a test; one process is as fast, or faster."
-    if late := next((argument for argument in job.argv[1:] if argument in ("-np", "-H", "--hostfile", "--launcher")), ""):
-        yield f"WARNING: arguments after the script are passed to the script: if {late} is for tfdist, put it before {job.argv[0]}."
-    if script and job.size > 1 and not re.search(r"tfdist\.\w|from (tfdist|mpi4py)|horovod|tf\.distribute", script):
         yield (
-            f"WARNING: nothing in {job.argv[0]} connects the {job.size} processes: unless what it imports does, each trains a "
-            "separate model. Call tfdist.distribute() before creating the data and the model."
+            f"{job.size} processes share the {cores} cores of this machine: good for a test; one "
+            "process is as fast, or faster."
+        )
+    if late := next(
+        (
+            argument
+            for argument in job.argv[1:]
+            if argument in ("-np", "-H", "--hostfile", "--launcher")
+        ),
+        "",
+    ):
+        yield (
+            f"WARNING: arguments after the script are passed to the script: if {late} is for "
+            f"tfdist, put it before {job.argv[0]}."
+        )
+    if (
+        script
+        and job.size > 1
+        and not re.search(r"tfdist\.\w|from (tfdist|mpi4py)|horovod|tf\.distribute", script)
+    ):
+        yield (
+            f"WARNING: nothing in {job.argv[0]} connects the {job.size} processes: unless what it "
+            "imports does, each trains a separate model. Call tfdist.distribute() before "
+            "creating the data and the model."
         )
 
 
 def command(
-    job: Job, launcher: str, python: str, program: str, environ: Mapping[str, str], root: bool = False
+    job: Job,
+    launcher: str,
+    python: str,
+    program: str,
+    environ: Mapping[str, str],
+    root: bool = False,
 ) -> tuple[list[str], dict[str, str]]:
     """The command line that starts a job, and the extra environment variables to set.
 
-    `program` is the launcher's path, by which Open MPI finds its own files on other hosts. mpirun must be told to allow `root`.
+    `program` is the launcher's path, by which Open MPI finds its own files on other hosts. mpirun
+    must be told to allow `root`.
 
     Example:
         >>> command(Job(2, ("a", "b"), ("train.py",)), "horovodrun", "python", "horovodrun", {})[0]
         ['horovodrun', '--disable-cache', '-np', '2', '-H', 'a:1,b:1', 'python', 'train.py']
     """
-    script, hosts = script_argv(job.argv, python), ",".join(f"{name}:{slots}" for name, slots in job.slots)
+    script, hosts = (
+        script_argv(job.argv, python),
+        ",".join(f"{name}:{slots}" for name, slots in job.slots),
+    )
     if launcher == "none":
         return script, {}
     if launcher == "tensorflow":
-        elastic = {"--min-np": job.min_processes, "--max-np": job.max_processes, "--drop-slow-s": job.patience_s}
-        options = {"-np": job.size, **elastic, "--host-discovery-script": job.host_script, "-H": hosts, "-p": job.ssh_port}
-        options["--grace-period"] = "" if job.grace_period_s == GRACE_PERIOD_S else str(job.grace_period_s)
+        elastic = {
+            "--min-np": job.min_processes,
+            "--max-np": job.max_processes,
+            "--drop-slow-s": job.patience_s,
+        }
+        options = {
+            "-np": job.size,
+            **elastic,
+            "--host-discovery-script": job.host_script,
+            "-H": hosts,
+            "-p": job.ssh_port,
+        }
+        options["--grace-period"] = (
+            "" if job.grace_period_s == GRACE_PERIOD_S else str(job.grace_period_s)
+        )
         return [program, "-m", "tfdist.cli.workers", *_set_options(options), *script], {}
     if launcher == "horovodrun":
-        options = {"-np": job.size, "-H": hosts, "--network-interfaces": job.interface, "-p": job.ssh_port}
+        options = {
+            "-np": job.size,
+            "-H": hosts,
+            "--network-interfaces": job.interface,
+            "-p": job.ssh_port,
+        }
         return [program, "--disable-cache", *_set_options(options), *script], {}
-    variables = {name: "1" for name in ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM") if root}
+    variables = {
+        name: "1" for name in ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM") if root
+    }
     variables |= {MIN_RANKS: str(job.min_processes)} if job.min_processes else {}
     variables |= {PATIENCE: str(job.patience_s)} if job.patience_s else {}
-    # Open MPI ties a process to one core where there are few of them, and TensorFlow's threads would share it.
-    options = {"--with-ft": job.min_processes and "ulfm", "-np": job.size, "--map-by": ":OVERSUBSCRIBE", "--bind-to": "none"}
+    # Open MPI ties a process to one core where there are few of them, and TensorFlow's threads
+    # would share it.
+    options = {
+        "--with-ft": job.min_processes and "ulfm",
+        "-np": job.size,
+        "--map-by": ":OVERSUBSCRIBE",
+        "--bind-to": "none",
+    }
     argv = [program, *_set_options(options | {"--host": hosts})]
     if hosts and job.interface:
-        argv += ["--mca", "btl_tcp_if_include", job.interface, "--prtemca", "prte_if_include", job.interface]
+        argv += [
+            "--mca",
+            "btl_tcp_if_include",
+            job.interface,
+            "--prtemca",
+            "prte_if_include",
+            job.interface,
+        ]
     if hosts and job.ssh_port:
         argv += ["--prtemca", "plm_ssh_args", f"-p {job.ssh_port}"]
-    # Only names: Open MPI sends the values over its own connections, so other users of a host cannot see them in a command line.
-    names = [*forwarded_environ({**environ, **variables}), *({KEY} & environ.keys())] if hosts else []
+    # Only names: Open MPI sends the values over its own connections, so other users of a host
+    # cannot see them in a command line.
+    names = (
+        [*forwarded_environ({**environ, **variables}), *({KEY} & environ.keys())] if hosts else []
+    )
     return [*argv, *(argument for name in names for argument in ("-x", name)), *script], variables
 
 
@@ -152,11 +254,18 @@ def _set_options(options: Mapping[str, object]) -> list[str]:
 
 
 def script_argv(argv: Sequence[str], python: str) -> list[str]:
-    """The script as a command: `x.py` and `-m module` run with this Python, anything else directly."""
+    """The script as a command: `x.py` and `-m module` run with this Python, anything else
+    directly.
+    """
     return [python, *argv] if argv[0].endswith(".py") or argv[0] in ("-m", "-c") else list(argv)
 
 
 def forwarded_environ(environ: Mapping[str, str]) -> dict[str, str]:
     """The environment variables to forward to other hosts."""
-    own = (KEY, "CUDA_VISIBLE_DEVICES") if "SLURM_JOB_ID" in environ else (KEY,)  # Slurm's are the GPUs of the first node only
-    return {name: environ[name] for name in sorted(environ) if name.startswith(_FORWARDED) and name not in own}
+    # Slurm's are the GPUs of the first node only.
+    own = (KEY, "CUDA_VISIBLE_DEVICES") if "SLURM_JOB_ID" in environ else (KEY,)
+    return {
+        name: environ[name]
+        for name in sorted(environ)
+        if name.startswith(_FORWARDED) and name not in own
+    }

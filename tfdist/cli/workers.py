@@ -49,7 +49,8 @@ _DISCOVER_S = 1.0
 _SSH_AT_ONCE, _SSH_PAUSE_S = 8, 1.0  # sshd drops connections when more than 10 logins are pending
 _TERMINATING = (signal.SIGINT, signal.SIGTERM)
 # Every user of a host can read its command lines, so the key is sent through stdin.
-# Each further line names a signal. The remote process ends when ssh does, since that closes its stdin.
+# Each further line names a signal. The remote process ends when ssh does, since that closes its
+# stdin.
 _REMOTE = """cd {folder} 2> /dev/null
 IFS= read -r key
 [ -z "$key" ] || export {key}="$key"
@@ -66,7 +67,9 @@ exit $code"""
 
 def main() -> int:
     """Runs the command after the options on all ranks; returns the job's exit code."""
-    parser = argparse.ArgumentParser(description="Starts processes that find each other by TF_CONFIG.")
+    parser = argparse.ArgumentParser(
+        description="Starts processes that find each other by TF_CONFIG."
+    )
     # Each `dest` is a field of `Job`.
     parser.add_argument("-np", dest="processes", type=int, default=0)
     parser.add_argument("-H", dest="hosts", type=lambda text: read_hosts([text]), default=())
@@ -82,19 +85,30 @@ def main() -> int:
 
 def _rank_hosts(job: Job) -> list[str]:
     """The host of each rank."""
-    return [name for name, slots in job.slots for _ in range(min(slots, job.size))][: job.size] or ["localhost"] * job.size
+    return [name for name, slots in job.slots for _ in range(min(slots, job.size))][: job.size] or [
+        "localhost"
+    ] * job.size
 
 
 def rank_command(
     job: Job, hosts: Sequence[str], ports: Sequence[int], rank: int, slot: str = ""
 ) -> tuple[list[str], dict[str, str]]:
-    """The command line and environment variables of one rank, given the hosts and ports of all, and its `LOCAL_SLOT`."""
+    """The command line and environment variables of one rank, given the hosts and ports of all, and
+    its `LOCAL_SLOT`.
+    """
     addresses = [f"{name}:{port}" for name, port in zip(peer_names(job, hosts), ports, strict=True)]
-    variables = worker_environ(addresses, rank, is_joining=rank >= job.size) | ({LOCAL_SLOT: slot} if slot else {})
+    variables = worker_environ(addresses, rank, is_joining=rank >= job.size) | (
+        {LOCAL_SLOT: slot} if slot else {}
+    )
     if hosts[rank] in _local_names():
         return list(job.argv), variables
-    settings = [f"{name}={value}" for name, value in sorted((forwarded_environ(os.environ) | variables).items())]
-    there = _REMOTE.format(key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv]))
+    settings = [
+        f"{name}={value}"
+        for name, value in sorted((forwarded_environ(os.environ) | variables).items())
+    ]
+    there = _REMOTE.format(
+        key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv])
+    )
     return ssh_command(job, hosts[rank], there), {}
 
 
@@ -105,9 +119,13 @@ def worker_environ(addresses: Sequence[str], index: int, *, is_joining: bool) ->
 
 
 def peer_names(job: Job, hosts: Sequence[str]) -> list[str]:
-    """The host names by which the ranks reach each other; "localhost" will not do once another host may take part."""
+    """The host names by which the ranks reach each other; "localhost" will not do once another host
+    may take part.
+    """
     local = _local_names()
-    may_span_hosts = bool(job.host_script) or (job.max_processes > 0 and any(name not in local for name, _ in job.slots))
+    may_span_hosts = bool(job.host_script) or (
+        job.max_processes > 0 and any(name not in local for name, _ in job.slots)
+    )
     if not may_span_hosts and all(host in local for host in hosts):
         return ["127.0.0.1"] * len(hosts)
     return [socket.gethostname() if host in local else host for host in hosts]
@@ -127,61 +145,103 @@ class Workers:
         self._codes: list[int] = []
         self._slots, self._num_slots = dict[int, int](), dict[str, int]()
         self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
-        self._pool = HostPool(dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes}))
+        self._pool = HostPool(
+            dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes})
+        )
         self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
         self._refuses_workers, self._preempted_s = False, 0.0
 
     def run(self) -> int:
-        """Waits until all exit or too few remain; returns 0 if enough succeeded, else the code of the failure."""
+        """Waits until all exit or too few remain.
+
+        Returns 0 if enough succeeded, else the code of the failure.
+        """
         os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
             os.environ[PATIENCE] = str(self._job.patience_s or "")
         for rank in range(self._job.size):
-            before = 0 if self._hosts[rank] in _local_names() else self._hosts[:rank].count(self._hosts[rank])
+            before = (
+                0
+                if self._hosts[rank] in _local_names()
+                else self._hosts[:rank].count(self._hosts[rank])
+            )
             if before and before % _SSH_AT_ONCE == 0:
                 time.sleep(_SSH_PAUSE_S)
             self._start(rank)
         for number in (*_TERMINATING, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, self._forward_signal)
         min_ranks = self._job.min_processes or self._job.size
-        while self._running and not self._stop_signals and len(self._running) + self._codes.count(0) >= min_ranks:
+        while (
+            self._running
+            and not self._stop_signals
+            and len(self._running) + self._codes.count(0) >= min_ranks
+        ):
             if time.monotonic() > self._preempted_s + _SURVIVED_S:
                 self._codes = [code for code in self._codes if code != PREEMPTED]
             time.sleep(_PAUSE_S)
             self._reap()
             if self._is_over and not self._stop_signals:
                 self._stop_joining_workers()
-            elif not self._stop_signals and len(self._running) < self._job.max_processes and self._is_joinable():
+            elif (
+                not self._stop_signals
+                and len(self._running) < self._job.max_processes
+                and self._is_joinable()
+            ):
                 self._add_worker()
         self._end()
         self._reap()
-        if not self._stop_signals and self._codes.count(0) >= min_ranks and FAILED_AFTER not in self._codes:
+        if (
+            not self._stop_signals
+            and self._codes.count(0) >= min_ranks
+            and FAILED_AFTER not in self._codes
+        ):
             return 0
         secondary = NOBODY_LEFT, LEFT_OUT, STATE_REFUSED  # the least informative codes
-        code = min(filter(None, self._codes), key=lambda code: (code != TOO_FEW) + (code in secondary), default=0)
+        code = min(
+            filter(None, self._codes),
+            key=lambda code: (code != TOO_FEW) + (code in secondary),
+            default=0,
+        )
         code = code or -self._stop_signals[0]
         return code if code >= 0 else 128 - code
 
     def _end(self) -> None:
-        """Lets the remaining ranks report their failure or checkpoint, or gives them the grace period after SIGTERM."""
+        """Lets the remaining ranks report their failure or checkpoint, or gives them the grace
+        period after SIGTERM.
+        """
         processes = list(self._running)
-        _wait(processes, _SAVING_S if self._job.min_processes else _GRACE_S, lambda: bool(self._stop_signals))
+        _wait(
+            processes,
+            _SAVING_S if self._job.min_processes else _GRACE_S,
+            lambda: bool(self._stop_signals),
+        )
         if self._stop_signals[:1] != [signal.SIGTERM]:
             end_processes(processes, _GRACE_S if self._stop_signals else 0)
             return
         # The grace period is cut short when `tfdist run` is killed or interrupted.
-        _wait(processes, self._job.grace_period_s, lambda: os.getppid() != self._parent or signal.SIGINT in self._stop_signals)
+        _wait(
+            processes,
+            self._job.grace_period_s,
+            lambda: os.getppid() != self._parent or signal.SIGINT in self._stop_signals,
+        )
         _wait(processes, _REMOTE_S)
         for process in processes:
             _signal_rank(process, signal.SIGKILL)
         end_processes(processes, _REMOTE_S)
 
     def _start(self, rank: int) -> None:
-        argv, variables = rank_command(self._job, self._hosts, self._ports, rank, self._take_slot(rank))
-        preexec = end_with_parent if "tfdist.cli.rank" in argv else kill_with_parent  # the wrapper kills its script
+        argv, variables = rank_command(
+            self._job, self._hosts, self._ports, rank, self._take_slot(rank)
+        )
+        # The wrapper kills its script.
+        preexec = end_with_parent if "tfdist.cli.rank" in argv else kill_with_parent
         process = subprocess.Popen(
-            argv, env={**os.environ, **variables}, stdin=subprocess.PIPE, start_new_session=True, preexec_fn=preexec
+            argv,
+            env={**os.environ, **variables},
+            stdin=subprocess.PIPE,
+            start_new_session=True,
+            preexec_fn=preexec,
         )
         self._running[process] = rank
         if argv[0] == "ssh":
@@ -192,7 +252,9 @@ class Workers:
         if not self._job.max_processes:
             return ""
         host = self._hosts[rank]
-        taken = {self._slots[other] for other in self._running.values() if self._hosts[other] == host}
+        taken = {
+            self._slots[other] for other in self._running.values() if self._hosts[other] == host
+        }
         self._slots[rank] = slot = min(set(range(len(taken) + 1)) - taken)
         if not taken:  # the shares of running workers cannot shrink
             slots = min(self._pool.slots.get(host, 0), self._job.max_processes)
@@ -207,23 +269,38 @@ class Workers:
                 self._preempted_s = time.monotonic()
             if process.returncode:
                 self._pool.note_failure(self._hosts[rank], time.monotonic())
-            # A worker that found no peers may only have been cut off from older ones, which still run.
-            finds_nobody = process.returncode == NOBODY_LEFT and rank < min(self._running.values(), default=rank + 1)
+            # A worker that found no peers may only have been cut off from older ones, which still
+            # run.
+            finds_nobody = process.returncode == NOBODY_LEFT and rank < min(
+                self._running.values(), default=rank + 1
+            )
             self._is_over |= process.returncode == 0 or finds_nobody
             self._refuses_workers |= process.returncode == STATE_REFUSED and rank >= self._job.size
 
     def _stop_joining_workers(self) -> None:
         """Stops the workers that are still joining a job that has finished."""
-        end_processes([each for each, rank in self._running.items() if rank >= self._job.size and not self._listens(rank)], 0)
+        end_processes(
+            [
+                each
+                for each, rank in self._running.items()
+                if rank >= self._job.size and not self._listens(rank)
+            ],
+            0,
+        )
 
     def _is_joinable(self) -> bool:
-        """Whether no worker was refused, and a rank has ever accepted connections; a joining worker would not wait for that."""
+        """Whether no worker was refused, and a rank has ever accepted connections.
+
+        A joining worker would not wait for that.
+        """
         self._is_up = self._is_up or any(map(self._listens, self._running.values()))
         return self._is_up and not self._refuses_workers
 
     def _listens(self, rank: int) -> bool:
         try:
-            socket.create_connection((peer_names(self._job, self._hosts)[rank].strip("[]"), self._ports[rank]), timeout=1).close()
+            socket.create_connection(
+                (peer_names(self._job, self._hosts)[rank].strip("[]"), self._ports[rank]), timeout=1
+            ).close()
         except OSError:
             return False
         return True
@@ -231,7 +308,9 @@ class Workers:
     def _add_worker(self) -> None:
         now_s = time.monotonic()
         if self._job.host_script and now_s - self._discovered_s > _DISCOVER_S:
-            self._pool.slots = discover(self._job.host_script, self._pool.slots, dict(self._job.slots))
+            self._pool.slots = discover(
+                self._job.host_script, self._pool.slots, dict(self._job.slots)
+            )
             self._discovered_s = now_s
         host = self._pool.next((self._hosts[rank] for rank in self._running.values()), now_s)
         if host is not None:
@@ -263,14 +342,24 @@ def _send_line(process: subprocess.Popen[bytes], line: str) -> None:
         os.write(process.stdin.fileno(), f"{line}\n".encode())  # type: ignore[union-attr]
 
 
-def _wait(processes: Sequence[subprocess.Popen[bytes]], timeout_s: float, gives_up: Callable[[], bool] = lambda: False) -> None:
+def _wait(
+    processes: Sequence[subprocess.Popen[bytes]],
+    timeout_s: float,
+    gives_up: Callable[[], bool] = lambda: False,
+) -> None:
     end_s = time.monotonic() + timeout_s
-    while time.monotonic() < end_s and not gives_up() and any(process.poll() is None for process in processes):
+    while (
+        time.monotonic() < end_s
+        and not gives_up()
+        and any(process.poll() is None for process in processes)
+    ):
         time.sleep(_PAUSE_S)
 
 
 def end_processes(processes: Sequence[subprocess.Popen[bytes]], patience_s: float) -> None:
-    """Waits for the processes to report their failure or checkpoint, then terminates them, then kills them."""
+    """Waits for the processes to report their failure or checkpoint, then terminates them, then
+    kills them.
+    """
     _wait(processes, patience_s)
     for process in processes:
         process.terminate()

@@ -43,18 +43,23 @@ def has_started() -> bool:
 
 
 def gpu_identity() -> str:
-    """Names the GPUs that this process can use; processes of a host with the same name have to share them.
+    """Names the GPUs that this process can use; processes of a host with the same name have to
+    share them.
 
-    Launchers assign GPUs by CUDA_VISIBLE_DEVICES, as Ray does, or by cgroups, in which each task's first GPU is number 0.
+    Launchers assign GPUs by CUDA_VISIBLE_DEVICES, as Ray does, or by cgroups, in which each task's
+    first GPU is number 0.
     """
     visible = [gpu.name for gpu in tf.config.get_visible_devices("GPU")]
     return repr((os.environ.get("CUDA_VISIBLE_DEVICES"), accessible_gpus(), visible))
 
 
 def share_gpus(local_rank: int, local_size: int) -> range:
-    """Hides the GPUs of other processes; returns the indices of this one's among the logical GPUs that TensorFlow will have.
+    """Hides the GPUs of other processes.
 
-    What the user has hidden stays hidden. Once TensorFlow has started nothing can be hidden, and the others are only left unused.
+    Returns the indices of this one's among the logical GPUs that TensorFlow will have.
+
+    What the user has hidden stays hidden. Once TensorFlow has started nothing can be hidden, and
+    the others are only left unused.
     """
     gpus = tf.config.get_visible_devices("GPU")
     if not gpus:
@@ -71,12 +76,16 @@ def _count_logical(gpus: list[tf.config.PhysicalDevice]) -> int:
 
 
 def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
-    """Prepares the GPUs that the user has named; returns the names that they have afterwards, since TensorFlow counts from 0."""
+    """Prepares the GPUs that the user has named.
+
+    Returns the names that they have afterwards, since TensorFlow counts from 0.
+    """
     gpus, short = tf.config.get_visible_devices("GPU"), [short_name(name) for name in names]
     if has_started() or any(map(tf.config.get_logical_device_configuration, gpus)):
         return short
     named = {name: gpu for index, gpu in enumerate(gpus) if (name := f"GPU:{index}") in short}
-    if not hides_others or not named or len(named) < len(short):  # `find_devices` refuses wrong names
+    # `find_devices` refuses wrong names.
+    if not hides_others or not named or len(named) < len(short):
         _show_only(gpus)
         return short
     _show_only(list(named.values()))
@@ -94,18 +103,35 @@ def _show_only(gpus: list[tf.config.PhysicalDevice]) -> None:
 
 def find_devices(names: Sequence[str]) -> list[str]:
     """Validates the device names that a user gave, and returns their short names."""
-    short, known = [short_name(name) for name in names] if isinstance(names, list | tuple) else [], known_devices()
+    short, known = (
+        [short_name(name) for name in names] if isinstance(names, list | tuple) else [],
+        known_devices(),
+    )
     if not short or len(set(short)) < len(short) or not set(short) <= set(known):
-        raise InvalidArgumentError(f"`devices` must be a list of distinct device names from {known}.", devices=names)
+        raise InvalidArgumentError(
+            f"`devices` must be a list of distinct device names from {known}.", devices=names
+        )
     return short
 
 
 def stage_devices(devices: Sequence[str] | int | None, mine: list[str]) -> list[str]:
-    """The devices of pipeline stages, given by name, by count or as all of `mine`; stages may share a device."""
+    """The devices of pipeline stages, given by name, by count or as all of `mine`; stages may share
+    a device.
+    """
     if devices is None:
         return mine
-    names = mine[: max(devices, 0)] if isinstance(devices, int) else [short_name(name) for name in devices]
+    names = (
+        mine[: max(devices, 0)]
+        if isinstance(devices, int)
+        else [short_name(name) for name in devices]
+    )
     known = known_devices()
-    if not names or not set(names) <= set(known) or (isinstance(devices, int) and devices > len(mine)):
-        raise InvalidArgumentError(f"`devices` must be devices of this process, which has {known}.", devices=devices)
+    if (
+        not names
+        or not set(names) <= set(known)
+        or (isinstance(devices, int) and devices > len(mine))
+    ):
+        raise InvalidArgumentError(
+            f"`devices` must be devices of this process, which has {known}.", devices=devices
+        )
     return names

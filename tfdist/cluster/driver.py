@@ -1,4 +1,7 @@
-"""What NVIDIA's driver says of this host's GPUs. TensorFlow is not asked, since it would take their memory."""
+"""What NVIDIA's driver says of this host's GPUs.
+
+TensorFlow is not asked, since it would take their memory.
+"""
 
 import os
 import pathlib
@@ -13,7 +16,9 @@ def count_gpus() -> int:
 
 
 def accessible_gpus() -> list[str]:
-    """The device files of the GPUs that this process may open: a cgroup or a container leaves it only its own."""
+    """The device files of the GPUs that this process may open: a cgroup or a container leaves it
+    only its own.
+    """
     found = []
     for path in sorted(_DEVICES.glob("nvidia[0-9]*")):
         try:
@@ -25,5 +30,7 @@ def accessible_gpus() -> list[str]:
 
 
 def expects_gpus(environ: Mapping[str, str]) -> bool:
-    """Whether TensorFlow should find a GPU: this process can open one, and the user has not hidden them all."""
+    """Whether TensorFlow should find a GPU: this process can open one, and the user has not hidden
+    them all.
+    """
     return environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1") and bool(accessible_gpus())

@@ -17,9 +17,12 @@ JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
 SAVES = "TFDIST_SAVES"  # a file in which a rank of an elastic job keeps its `Outcome`
 STALL_TIMEOUT = "TFDIST_STALL_TIMEOUT_S"  # how long a job may make no progress
 SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
-COLLECTIVES = "TFDIST_COLLECTIVES"  # "device" or "host"; by default the first on GPUs, and the second on CPUs
-COLLECTIVE_PORT = "TFDIST_COLLECTIVE_PORT"  # the first of the ports on which TensorFlow connects a host's processes
-LOCAL_SLOT = "TFDIST_LOCAL_SLOT"  # which share of its host's GPUs a process of an elastic job takes, as "1/4"
+# "device" or "host"; by default the first on GPUs, and the second on CPUs.
+COLLECTIVES = "TFDIST_COLLECTIVES"
+# The first of the ports on which TensorFlow connects a host's processes.
+COLLECTIVE_PORT = "TFDIST_COLLECTIVE_PORT"
+# Which share of its host's GPUs a process of an elastic job takes, as "1/4".
+LOCAL_SLOT = "TFDIST_LOCAL_SLOT"
 KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 # Exit codes.
 TOO_FEW = 75  # too few ranks remain: a restart may help
@@ -34,17 +37,23 @@ def timeout_s(environ: Mapping[str, str], name: str, default_s: float) -> float:
     """The time-out that a variable sets; 0 for no limit."""
     text = environ.get(name) or str(default_s)
     if not text.replace(".", "", 1).isdecimal():
-        raise InvalidArgumentError(f"{name} must be a number of seconds, or 0 for no limit.", **{name: text})
+        raise InvalidArgumentError(
+            f"{name} must be a number of seconds, or 0 for no limit.", **{name: text}
+        )
     return float(text)
 
 
 def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
-    """The slot on its host that the launcher has given this process, and the number of slots; None if it has given none."""
+    """The slot on its host that the launcher has given this process, and the number of slots; None
+    if it has given none.
+    """
     slot, _, count = environ.get(LOCAL_SLOT, "").partition("/")
     if not slot:
         return None
     if not (slot.isdecimal() and count.isdecimal() and int(slot) < int(count)):
-        raise InvalidArgumentError(f"{LOCAL_SLOT} must name a free share of the GPUs, as 0/2.", slot=environ[LOCAL_SLOT])
+        raise InvalidArgumentError(
+            f"{LOCAL_SLOT} must name a free share of the GPUs, as 0/2.", slot=environ[LOCAL_SLOT]
+        )
     return int(slot), int(count)
 
 
@@ -54,7 +63,9 @@ def collective_ports(environ: Mapping[str, str], count: int) -> range:
     if not text:
         return range(0)
     if not (text.isdecimal() and 0 < int(text) <= 2**16 - count):
-        raise InvalidArgumentError(f"{COLLECTIVE_PORT} must be a port, from 1 to {2**16 - count}.", port=text)
+        raise InvalidArgumentError(
+            f"{COLLECTIVE_PORT} must be a port, from 1 to {2**16 - count}.", port=text
+        )
     return range(int(text), int(text) + count)
 
 
@@ -75,8 +86,12 @@ class Launch:
     size: int
     backend: str | None  # such as "mpi"; None if no backend supports this launcher
     variables: tuple[str, ...]  # the environment variables that this was read from
-    addresses: tuple[str, ...] = ()  # host:port by rank; empty if the backend finds its peers itself
-    hint: ClassVar = "Start it with `tfdist run -np N script.py`, `mpirun` or `horovodrun`, or set TF_CONFIG for each process"
+    # host:port by rank; empty if the backend finds its peers itself.
+    addresses: tuple[str, ...] = ()
+    hint: ClassVar = (
+        "Start it with `tfdist run -np N script.py`, `mpirun` or `horovodrun`, or set TF_CONFIG "
+        "for each process"
+    )
 
     def __str__(self) -> str:
         return f"{self.launcher} ({', '.join(self.variables)})"
@@ -90,15 +105,24 @@ class _Launcher(NamedTuple):
     needs: tuple[str, ...] = ()
 
 
-# The first entry whose variables are all set wins. mpirun also sets PMIx's variables and may run inside Slurm, so launchers
-# precede the process managers below them. TF_CONFIG yields only to a launcher that has started several processes and whose
-# library connects them. srun may set the variables of an MPI that is not installed.
+# The first entry whose variables are all set wins. mpirun also sets PMIx's variables and may run
+# inside Slurm, so launchers precede the process managers below them. TF_CONFIG yields only to a
+# launcher that has started several processes and whose library connects them. srun may set the
+# variables of an MPI that is not installed.
 _LAUNCHERS = (
     _Launcher("horovodrun", "HOROVOD_RANK", "HOROVOD_SIZE", "horovod"),
     _Launcher("Open MPI's mpirun", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "mpi"),
-    _Launcher("srun --mpi=pmix", "PMIX_RANK", "SLURM_NTASKS", "mpi", needs=("PMIX_NAMESPACE", "SLURM_STEP_ID")),
+    _Launcher(
+        "srun --mpi=pmix",
+        "PMIX_RANK",
+        "SLURM_NTASKS",
+        "mpi",
+        needs=("PMIX_NAMESPACE", "SLURM_STEP_ID"),
+    ),
     _Launcher("MVAPICH", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "mpi"),
-    _Launcher("srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "tcp", needs=("SLURM_STEP_NODELIST",)),
+    _Launcher(
+        "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "tcp", needs=("SLURM_STEP_NODELIST",)
+    ),
     _Launcher("a PMI process manager", "PMI_RANK", "PMI_SIZE", "mpi"),
     _Launcher("jsrun", "JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE", None),
     _Launcher("flux run", "FLUX_TASK_RANK", "FLUX_JOB_SIZE", None),
@@ -110,7 +134,8 @@ _LAUNCHERS = (
 def read_launch(environ: Mapping[str, str]) -> Launch | None:
     """Detects the launcher, rank and job size; None if no known launcher's variables are set."""
     found = _detect(environ)
-    # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there takes precedence.
+    # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there
+    # takes precedence.
     is_connected = found is not None and found.size > 1 and found.backend not in (None, "tcp")
     if environ.get("TF_CONFIG") and not is_connected:
         return _read_tf_config(environ["TF_CONFIG"])
@@ -124,10 +149,19 @@ def _detect(environ: Mapping[str, str]) -> Launch | None:
     if not rows or not rows[0].name.startswith("srun"):
         return _read(environ, rows[0]) if rows else None
     # With MpiDefault=pmix, plain srun sets PMIx's variables too.
-    if rows[0].backend == "mpi" and any(each.name == "srun" for each in rows) and not importlib.util.find_spec("mpi4py"):
+    if (
+        rows[0].backend == "mpi"
+        and any(each.name == "srun" for each in rows)
+        and not importlib.util.find_spec("mpi4py")
+    ):
         del rows[0]
-    # The ranks of MPICH, Intel MPI and torchrun inherit the variables of the one process per node that srun has started.
-    larger = [each for each in rows if each.name != "srun" and _number(environ, each.size) > _number(environ, rows[0].size)]
+    # The ranks of MPICH, Intel MPI and torchrun inherit the variables of the one process per node
+    # that srun has started.
+    larger = [
+        each
+        for each in rows
+        if each.name != "srun" and _number(environ, each.size) > _number(environ, rows[0].size)
+    ]
     return _read(environ, (larger or rows)[0])
 
 
@@ -136,7 +170,9 @@ def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
     rank, size = (_number(environ, name) for name in names[:2])
     variables = tuple(f"{name}={environ[name]}" for name in names)
     if not 0 <= rank < size:
-        raise InvalidArgumentError("A rank must be at least 0 and less than the size.", **{names[0]: rank, names[1]: size})
+        raise InvalidArgumentError(
+            "A rank must be at least 0 and less than the size.", **{names[0]: rank, names[1]: size}
+        )
     return Launch(launcher.name, rank, size, launcher.backend, variables)
 
 
@@ -148,7 +184,8 @@ def _number(environ: Mapping[str, str], name: str) -> int:
 
 
 def _read_tf_config(text: str) -> Launch | None:
-    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it: the chief first, then workers by index.
+    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it: the chief
+    first, then workers by index.
 
     Returns None for a process that trains with no other, such as an evaluator.
     """
@@ -156,33 +193,65 @@ def _read_tf_config(text: str) -> Launch | None:
         values = json.loads(text.lstrip("\ufeff"))
         cluster, task = dict(values.get("cluster") or {}), dict(values.get("task") or {})
     except (AttributeError, TypeError, ValueError) as error:
-        raise InvalidArgumentError(f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text) from error
+        raise InvalidArgumentError(
+            f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text
+        ) from error
     if cluster.get("ps"):
-        raise InvalidArgumentError("Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"])
+        raise InvalidArgumentError(
+            "Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"]
+        )
     kind, index = str(task.get("type")), str(task.get("index"))
     if kind == "evaluator":
         return None
     if not cluster:
-        is_misspelt = any(isinstance(value, dict) and value.keys() & _TRAINING for name, value in values.items() if name != "job")
+        is_misspelt = any(
+            isinstance(value, dict) and value.keys() & _TRAINING
+            for name, value in values.items()
+            if name != "job"
+        )
         # A chief beside an empty cluster is how a job of one process is described.
         is_alone = "cluster" in values and kind in _TRAINING[:2] and index == "0"
         if is_misspelt or (task.keys() & {"type", "index"} and not is_alone):
             raise InvalidArgumentError(
-                'TF_CONFIG needs a "cluster" that lists the workers; unset it to train alone.', TF_CONFIG=text
+                'TF_CONFIG needs a "cluster" that lists the workers; unset it to train alone.',
+                TF_CONFIG=text,
             )
         return None
-    if misspelt := [name for name in cluster if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING]:
-        raise InvalidArgumentError(f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.", jobs=misspelt)
-    addresses = {(name, str(number)): address for name in _TRAINING for number, address in _read_job(name, cluster.get(name))}
+    if misspelt := [
+        name
+        for name in cluster
+        if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING
+    ]:
+        raise InvalidArgumentError(
+            f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.", jobs=misspelt
+        )
+    addresses = {
+        (name, str(number)): address
+        for name in _TRAINING
+        for number, address in _read_job(name, cluster.get(name))
+    }
     tasks, workers = list(addresses), list(addresses.values())
     if (kind, index) not in tasks:
-        raise InvalidArgumentError("TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster)
+        raise InvalidArgumentError(
+            "TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster
+        )
     if len(set(workers)) < len(workers):
-        raise InvalidArgumentError("Each task of TF_CONFIG needs a different address.", cluster=cluster)
+        raise InvalidArgumentError(
+            "Each task of TF_CONFIG needs a different address.", cluster=cluster
+        )
     if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
-        raise InvalidArgumentError("TF_CONFIG must specify each task's address as host:port.", addresses=wrong)
+        raise InvalidArgumentError(
+            "TF_CONFIG must specify each task's address as host:port.", addresses=wrong
+        )
     rank = tasks.index((kind, index))
-    return Launch("TF_CONFIG", rank, len(workers), "tcp", (f"task {rank} of {', '.join(workers)}",), tuple(workers))
+    return Launch(
+        "TF_CONFIG",
+        rank,
+        len(workers),
+        "tcp",
+        (f"task {rank} of {', '.join(workers)}",),
+        tuple(workers),
+    )
 
 
 def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
@@ -193,6 +262,7 @@ def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
         return [(index, str(address).strip()) for index, address in enumerate(tasks)]
     if tasks:
         raise InvalidArgumentError(
-            "A job in TF_CONFIG must be a list of addresses, or a dictionary of them by index.", **{name: tasks}
+            "A job in TF_CONFIG must be a list of addresses, or a dictionary of them by index.",
+            **{name: tasks},
         )
     return []

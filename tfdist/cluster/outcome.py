@@ -1,4 +1,7 @@
-"""How far each rank of an elastic job has come. Exit codes cannot tell: such a job survives ranks that fail."""
+"""How far each rank of an elastic job has come.
+
+Exit codes cannot tell: such a job survives ranks that fail.
+"""
 
 import contextlib
 import os
@@ -9,7 +12,9 @@ from typing import Literal
 from tfdist.cluster.launch import FAILED_AFTER, SAVES, TOO_FEW
 
 Outcome = Literal["training", "interrupted", "trained", "saving", "saved"]
-"""After `fit`, the chief is "saving" until its script ends, and the others have "trained". "interrupted" is for the whole job."""
+"""After `fit`, the chief is "saving" until its script ends, and the others have "trained".
+"interrupted" is for the whole job.
+"""
 
 
 def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> None:
@@ -22,7 +27,9 @@ def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> No
 
 
 def exit_code(outcomes: Collection[str]) -> int:
-    """The job's code, by the outcomes that were reported; a chief that is lost with its host reports none.
+    """The job's code, by the outcomes that were reported.
+
+    A chief that is lost with its host reports none.
 
     Example:
         >>> exit_code({"training", "trained", "saved"}), exit_code({"trained"}), exit_code({"interrupted"})

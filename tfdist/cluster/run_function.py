@@ -11,7 +11,13 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from tfdist.cluster.launch import read_launch
-from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, MissingPackageError, UsageError
+from tfdist.errors import (
+    ArgumentTypeError,
+    InvalidArgumentError,
+    LaunchError,
+    MissingPackageError,
+    UsageError,
+)
 
 _FUNCTION_FILE, _RESULT_FILE = "function", "rank-{}"
 _Result = TypeVar("_Result")
@@ -27,8 +33,9 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     rank 1         train(0.1)   model.fit ...                          /
     ```
 
-    It is for notebooks, and for trying a script on several ranks. The function must create its own strategy, data and model: the
-    ranks are separate processes, started by `tfdist run`, which receive only the function, what it refers to, and its arguments.
+    It is for notebooks, and for trying a script on several ranks. The function must create its own
+    strategy, data and model: the ranks are separate processes, started by `tfdist run`, which
+    receive only the function, what it refers to, and its arguments.
 
     Args:
         function: What each rank calls, such as one that trains and returns `history.history`.
@@ -40,7 +47,8 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
 
     Raises:
         ImportError: If the command line is not installed.
-        ArgumentTypeError: If the function, or an object that it refers to, cannot be pickled; the message names it.
+        ArgumentTypeError: If the function, or an object that it refers to, cannot be pickled; the
+            message names it.
         LaunchError: If a rank has failed; its output shows why.
 
     Example:
@@ -56,29 +64,40 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
     if np < 1 or not callable(function):
         raise InvalidArgumentError(
-            "`run` needs a callable and 1 rank or more; for a script use `tfdist run`.", np=np, function=function
+            "`run` needs a callable and 1 rank or more; for a script use `tfdist run`.",
+            np=np,
+            function=function,
         )
     launch = read_launch(os.environ)
     if launch is not None and launch.size > 1:
-        raise UsageError("`run` starts the ranks itself: call it from a single process.", launch=str(launch))
+        raise UsageError(
+            "`run` starts the ranks itself: call it from a single process.", launch=str(launch)
+        )
     with tempfile.TemporaryDirectory(prefix="tfdist-") as name:
         folder = pathlib.Path(name)
         try:
             given = cloudpickle.dumps((sys.path, function, arguments))
         except Exception as error:
-            names = ", ".join(_unpicklable(function, arguments, cloudpickle.dumps)) or repr(function)
+            names = ", ".join(_unpicklable(function, arguments, cloudpickle.dumps)) or repr(
+                function
+            )
             raise ArgumentTypeError(
-                f"An object cannot be pickled ({error}): create it inside the function.", unpicklable=names
+                f"An object cannot be pickled ({error}): create it inside the function.",
+                unpicklable=names,
             ) from error
         (folder / _FUNCTION_FILE).write_bytes(given)
-        code = _run_with_output([sys.executable, "-c", _COMMAND, "run", "-np", str(np), "-m", __name__, name])
+        code = _run_with_output(
+            [sys.executable, "-c", _COMMAND, "run", "-np", str(np), "-m", __name__, name]
+        )
         files = [folder / _RESULT_FILE.format(rank) for rank in range(np)]
         if code or not all(file.exists() for file in files):
             raise LaunchError("A rank has failed; see its output above.", np=np, exit_code=code)
         return [cloudpickle.loads(file.read_bytes()) for file in files]
 
 
-def _unpicklable(function: Callable[..., object], arguments: tuple[object, ...], dumps: Callable[[object], bytes]) -> Iterator[str]:
+def _unpicklable(
+    function: Callable[..., object], arguments: tuple[object, ...], dumps: Callable[[object], bytes]
+) -> Iterator[str]:
     """Names the arguments and referenced objects that cannot be pickled."""
     referenced = {f"argument {number}": value for number, value in enumerate(arguments)}
     if inspect.isfunction(function):
@@ -92,12 +111,16 @@ def _unpicklable(function: Callable[..., object], arguments: tuple[object, ...],
 
 
 def _run_with_output(command: list[str]) -> int:
-    """Runs a command and copies its output to `sys.stdout`, the only output that a notebook shows."""
+    """Runs a command and copies its output to `sys.stdout`, the only output that a notebook
+    shows.
+    """
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
     # A notebook may run in a Slurm job, whose variables would spread the ranks over all its nodes.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")}
     environ["PYTHONUNBUFFERED"] = "1"
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0, env=environ) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0, env=environ
+    ) as process:
         try:
             while data := process.stdout.read(65_536):  # type: ignore[union-attr]
                 sys.stdout.write(decoder.decode(data))
@@ -119,7 +142,9 @@ def main() -> None:
     try:
         sent = cloudpickle.dumps(result)
     except Exception as error:
-        raise ArgumentTypeError(f"The function's result cannot be pickled ({error}).", result=type(result).__name__) from error
+        raise ArgumentTypeError(
+            f"The function's result cannot be pickled ({error}).", result=type(result).__name__
+        ) from error
     launch = read_launch(os.environ)
     (folder / _RESULT_FILE.format(launch.rank if launch else 0)).write_bytes(sent)
 

@@ -7,7 +7,8 @@ _ABSENT = object()
 
 
 def differences(settings: Sequence[Mapping[str, object]]) -> list[str]:
-    """Lists the settings that differ between ranks, with their values by rank; beyond `MAX_LINES` they are only counted.
+    """Lists the settings that differ between ranks, with their values by rank; beyond `MAX_LINES`
+    they are only counted.
 
     Example:
         >>> differences([{"fit": {"epochs": 2}}, {"fit": {"epochs": 3}}])
@@ -23,7 +24,12 @@ def changes(before: Mapping[str, object], now: Mapping[str, object]) -> list[str
         >>> changes({"fit": {"batch_size": 32}}, {"fit": {"batch_size": 64}})
         ['fit.batch_size was 32, is 64']
     """
-    return _shorten([f"{name} was {_round(old)}, is {_round(new)}" for name, (old, new) in _differing([before, now])])
+    return _shorten(
+        [
+            f"{name} was {_round(old)}, is {_round(new)}"
+            for name, (old, new) in _differing([before, now])
+        ]
+    )
 
 
 def _differing(settings: Sequence[Mapping[str, object]]) -> Iterator[tuple[str, list[object]]]:
@@ -54,7 +60,10 @@ def _by_rank(values: Sequence[object]) -> str:
     ranks: dict[str, list[str]] = {}
     for rank, value in enumerate(values):
         ranks.setdefault(_name(value), []).append(str(rank))
-    return ", ".join(f"{value} on rank{'s' * (len(where) > 1)} {' and '.join(where)}" for value, where in ranks.items())
+    return ", ".join(
+        f"{value} on rank{'s' * (len(where) > 1)} {' and '.join(where)}"
+        for value, where in ranks.items()
+    )
 
 
 def _name(value: object) -> str:

@@ -12,7 +12,8 @@ _SHELL = "4294967290"  # the step ID of the interactive shell that `salloc` open
 
 
 def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str, ...]:
-    """The nodes of an allocation as node:tasks; empty within a step, whose tasks are already running.
+    """The nodes of an allocation as node:tasks; empty within a step, whose tasks are already
+    running.
 
     With more `processes` than tasks the counts are left out, so that nodes are oversubscribed.
 
@@ -23,17 +24,25 @@ def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str
     if "SLURM_JOB_NODELIST" not in environ or environ.get("SLURM_STEP_ID", _SHELL) != _SHELL:
         return ()
     nodes = expand_nodes(environ["SLURM_JOB_NODELIST"])
-    # The counts that the user requested, else one a node: without a request, Slurm reports the number of cores.
-    counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE", "")) if "SLURM_NTASKS" in environ else []
+    # The counts that the user requested, else one a node: without a request, Slurm reports the
+    # number of cores.
+    counts = (
+        expand_counts(environ.get("SLURM_TASKS_PER_NODE", "")) if "SLURM_NTASKS" in environ else []
+    )
     if len(counts) != len(nodes) or "SLURM_STEP_ID" in environ:
         counts = [int(environ.get("SLURM_NTASKS_PER_NODE", 1))] * len(nodes)
-    return tuple(nodes) if processes > sum(counts) else tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
+    return (
+        tuple(nodes)
+        if processes > sum(counts)
+        else tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
+    )
 
 
 def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     """The host:port of each task of a step, by rank.
 
-    Ports are those that `srun --resv-ports` has reserved, or follow from the numbers of the job and its step.
+    Ports are those that `srun --resv-ports` has reserved, or follow from the numbers of the job and
+    its step.
 
     Example:
         >>> step = {"SLURM_STEP_NODELIST": "n[1-2]", "SLURM_STEP_TASKS_PER_NODE": "2(x2)", "SLURM_STEP_RESV_PORTS": "12000-12001"}
@@ -47,10 +56,13 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     if distribution in ("block", "pack", "nopack", "*", ""):
         node_by_rank = [node for node, count in enumerate(counts) for _ in range(count)]
     elif distribution == "cyclic":
-        node_by_rank = [node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count]
+        node_by_rank = [
+            node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count
+        ]
     else:
         raise InvalidArgumentError(
-            "Ranks find each other only if tasks are placed by `srun --distribution=block` or `cyclic`.",
+            "Ranks find each other only if tasks are placed by `srun --distribution=block` or "
+            "`cyclic`.",
             SLURM_DISTRIBUTION=distribution,
         )
     if reserved := environ.get("SLURM_STEP_RESV_PORTS"):
@@ -58,7 +70,10 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     else:
         number = int(environ.get("SLURM_JOB_ID", 0)) * 8 + int(environ.get("SLURM_STEP_ID", 0))
         first = PORTS[number * _STRIDE % len(PORTS)]
-    return tuple(f"{nodes[node]}:{first + node_by_rank[:rank].count(node)}" for rank, node in enumerate(node_by_rank))
+    return tuple(
+        f"{nodes[node]}:{first + node_by_rank[:rank].count(node)}"
+        for rank, node in enumerate(node_by_rank)
+    )
 
 
 def expand_nodes(text: str) -> list[str]:

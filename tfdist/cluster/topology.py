@@ -61,7 +61,9 @@ class Topology:
         return self.ranks_on(self.hosts[rank]).index(rank)
 
     def turn(self, rank: int) -> int:
-        """The phase in which a rank runs a chief-first block: rank 0 (0), the first of each other host (1), the rest (2)."""
+        """The phase in which a rank runs a chief-first block: rank 0 (0), the first of each other
+        host (1), the rest (2).
+        """
         return (rank > 0) + (self.local_rank(rank) > 0)
 
     def local_size(self, rank: int) -> int:
@@ -79,7 +81,9 @@ class Topology:
 
 
 def device_share(count: int, local_rank: int, local_size: int) -> range:
-    """The indices of a host's devices that one of its processes gets; the shares of all differ by at most one.
+    """The indices of a host's devices that one of its processes gets.
+
+    The shares of all differ by at most one.
 
     Example:
         >>> [list(device_share(5, rank, 2)) for rank in range(2)]
@@ -87,11 +91,15 @@ def device_share(count: int, local_rank: int, local_size: int) -> range:
     """
     if count < local_size:
         raise InvalidArgumentError(
-            "Each process of a host needs its own GPU: start fewer, or pass `devices=`.", processes=local_size, GPUs=count
+            "Each process of a host needs its own GPU: start fewer, or pass `devices=`.",
+            processes=local_size,
+            GPUs=count,
         )
     return range(local_rank * count // local_size, (local_rank + 1) * count // local_size)
 
 
 def has_cores_to_spare(cores: int, processes: int) -> bool:
-    """Whether each process of a host can afford a busy-polling thread without taking a core from computation."""
+    """Whether each process of a host can afford a busy-polling thread without taking a core from
+    computation.
+    """
     return cores >= 4 * processes

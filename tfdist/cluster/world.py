@@ -19,8 +19,10 @@ class World:
     Args:
         rank: This process's rank, from 0.
         topology: Where each rank is, and how many replicas it has.
-        is_elastic: Whether ranks may leave and join while a traced graph is in use. Defaults to `False`.
-        is_isolated: Whether this is a local step, during which the job's other ranks are hidden. Defaults to `False`.
+        is_elastic: Whether ranks may leave and join while a traced graph is in use. Defaults to
+            `False`.
+        is_isolated: Whether this is a local step, during which the job's other ranks are hidden.
+            Defaults to `False`.
 
     Example:
         >>> world = World(1, Topology(("a", "b"), (2, 2)))

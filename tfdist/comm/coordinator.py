@@ -26,24 +26,30 @@ _log = logging.getLogger(__name__)
 _LEAVE_AFTER_ERROR_S = 10.0
 _EXIT_DELAY_S = 1.0
 _POLL_S = 0.2
-_LEAVING, _FAILED = 2**21, 2**42  # one integer counts the present ranks, the leaving ones, and those that stay after a failure
-_PREEMPTED, _REQUEST = 2**21, 2**42  # likewise for join requests, preempted ranks and those of `request`
-_coordinators: list["Coordinator"] = []  # process-wide, as `sys.excepthook` is, which reports to them
+# One integer counts the present ranks, the leaving ones, and those that stay after a failure.
+_LEAVING, _FAILED = 2**21, 2**42
+# Likewise for join requests, preempted ranks and those of `request`.
+_PREEMPTED, _REQUEST = 2**21, 2**42
+# process-wide, as `sys.excepthook` is, which reports to them.
+_coordinators: list["Coordinator"] = []
 
 
 class DataReport(NamedTuple):
     """Diagnoses why ranks have read different data."""
 
     facts: Callable[[], str]  # describes this rank's input
-    explain: Callable[[Sequence[int], Sequence[str]], str]  # given the fingerprints and the facts of all ranks
+    # Given the fingerprints and the facts of all ranks.
+    explain: Callable[[Sequence[int], Sequence[str]], str]
 
 
 class Coordinator:
-    """A barrier with a consistency check, which raises the same error on all ranks if they disagree.
+    """A barrier with a consistency check, which raises the same error on all ranks if they
+    disagree.
 
-    Mismatched collectives hang, or mix up data. So every step, and every other use of the network, begins with a barrier: an
-    all-reduce of 96 bytes, which shows whether all ranks have the same purpose. If not, they all-gather their purposes. A rank
-    whose script ends or fails also enters a barrier, with the reason.
+    Mismatched collectives hang, or mix up data. So every step, and every other use of the network,
+    begins with a barrier: an all-reduce of 96 bytes, which shows whether all ranks have the same
+    purpose. If not, they all-gather their purposes. A rank whose script ends or fails also enters a
+    barrier, with the reason.
 
     ```
     rank 0   barrier("fit: train_step")   barrier("fit: train_step")   both raise:
@@ -57,17 +63,25 @@ class Coordinator:
         is_preempted: Whether a signal has asked this rank to stop.
         is_any_preempted: Whether one had asked any rank, as of the last barrier.
         monitor: Watches for ranks that stall or fail.
-        serve: Called on all ranks together when some have made a `request`, with the text of each rank; empty for none.
+        serve: Called on all ranks together when some have made a `request`, with the text of each
+            rank; empty for none.
     """
 
     def __init__(self, control: ControlPlane, *, is_elastic: bool = False) -> None:
         self._control, self.is_elastic = control, is_elastic
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
-        self._peer_has_left = self.has_join_requests = self.is_preempted = self.is_any_preempted = False
+        self._peer_has_left = self.has_join_requests = self.is_preempted = self.is_any_preempted = (
+            False
+        )
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
-        self.data = DataReport(str, lambda fingerprints, _: f"All ranks must read the same data; fingerprints: {fingerprints}.")
+        self.data = DataReport(
+            str,
+            lambda fingerprints, _: (
+                f"All ranks must read the same data; fingerprints: {fingerprints}."
+            ),
+        )
         self.monitor = Monitor(control, self._release, is_elastic=is_elastic)
         self._lacks_mailbox, self._lock = True, threading.RLock()
         self._releaser: threading.Thread | None = None
@@ -76,15 +90,20 @@ class Coordinator:
             self._watch_exit()
 
     def barrier(self, purpose: str, value: int = 0, fingerprint: int = 0) -> int:
-        """Waits for all ranks, and returns the sum of their values; raises on all of them if one has left.
+        """Waits for all ranks, and returns the sum of their values; raises on all of them if one
+        has left.
 
         Args:
             purpose: What this rank is about to do; must be equal on all ranks.
             value: This rank's summand.
-            fingerprint: Of the data that was read; must be equal on all ranks that have read any. 0 for none.
+            fingerprint: Of the data that was read; must be equal on all ranks that have read any. 0
+                for none.
         """
         if self._control.size == 1:
-            self.has_join_requests, self.is_any_preempted = self.has_join_request(), self.is_preempted
+            self.has_join_requests, self.is_any_preempted = (
+                self.has_join_request(),
+                self.is_preempted,
+            )
             return value
         return self._exchange(purpose, value, fingerprint)
 
@@ -94,26 +113,36 @@ class Coordinator:
         return self._communicate(np.array([value], np.int64), purpose).tolist()
 
     def first_text(self, purpose: str, text: str) -> str:
-        """A barrier that returns the text of the first rank that has one; only that text is sent."""
+        """A barrier that returns the text of the first rank that has one; only that text is
+        sent.
+        """
         lengths = self.gather(purpose, len(text))
         is_first = not any(lengths[: self._control.rank])
         return max(self._gather_texts(text if is_first else ""))
 
     def request(self, text: str) -> None:
-        """Has all ranks call `serve` once. The others need not expect it: they do so in their next barrier, or when they exit."""
+        """Has all ranks call `serve` once.
+
+        The others need not expect it: they do so in their next barrier, or when they exit.
+        """
         if self._is_closed:
-            raise RankMismatchError("This call needs the other ranks, but the job has ended or failed.", request=text)
+            raise RankMismatchError(
+                "This call needs the other ranks, but the job has ended or failed.", request=text
+            )
         self._exchange(text, is_request=True)
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:
-        """Raises unless the settings, nested dictionaries and lists of plain values, are equal on all ranks."""
+        """Raises unless the settings, nested dictionaries and lists of plain values, are equal on
+        all ranks.
+        """
         text = json.dumps(settings, sort_keys=True, default=str)
         if len(set(self.gather(f"compare settings: {purpose}", zlib.crc32(text.encode())))) == 1:
             return
         lines = differences([json.loads(text) for text in self._gather_texts(text)])
         self._is_closed = True
         raise RankMismatchError(
-            f"All ranks must run {purpose} with the same settings: check that every host has the same script, data and packages.",
+            f"All ranks must run {purpose} with the same settings: check that every host has the "
+            "same script, data and packages.",
             differences=lines,
         )
 
@@ -133,43 +162,68 @@ class Coordinator:
         self._is_closed = self.has_join_requests = False
 
     def _release(self, number: int, reason: str) -> None:
-        """Enters the barrier of this number, in which others wait for a `fit` that has raised here, while the script runs on."""
+        """Enters the barrier of this number, in which others wait for a `fit` that has raised here,
+        while the script runs on.
+        """
 
         def enter() -> None:
             with contextlib.suppress(RankMismatchError):
                 self._reduce(Wait(reason, leaves=True), stays=True)
 
         with self._lock:
-            is_free = self.monitor.waiting is None and not (self._releaser and self._releaser.is_alive())
+            is_free = self.monitor.waiting is None and not (
+                self._releaser and self._releaser.is_alive()
+            )
             if is_free and self.monitor.num_barriers < number:
                 self.monitor.enter_barrier(Wait(reason))
                 self._releaser = threading.Thread(target=enter, daemon=True, name="tfdist-release")
                 self._releaser.start()
 
-    def _exchange(self, text: str, value: int = 0, fingerprint: int = 0, *, leaves: bool = False, is_request: bool = False) -> int:
+    def _exchange(
+        self,
+        text: str,
+        value: int = 0,
+        fingerprint: int = 0,
+        *,
+        leaves: bool = False,
+        is_request: bool = False,
+    ) -> int:
         while True:
             with self._lock:
                 releaser = self._releaser
-                if releaser is None or releaser is threading.current_thread() or not releaser.is_alive():
+                if (
+                    releaser is None
+                    or releaser is threading.current_thread()
+                    or not releaser.is_alive()
+                ):
                     self.monitor.enter_barrier(wait := Wait(text, leaves, is_request))
                     break
             releaser.join()
         total = self._reduce(wait, value, fingerprint)
-        if self._lacks_mailbox and not leaves:  # no sooner, since Horovod's connections initialize TensorFlow
+        # No sooner, since Horovod's connections initialize TensorFlow.
+        if self._lacks_mailbox and not leaves:
             self._lacks_mailbox, self.monitor.mailbox = False, self._control.open_mailbox()
         return total
 
-    def _reduce(self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False) -> int:
+    def _reduce(
+        self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False
+    ) -> int:
         text, leaves, is_request = wait
         purpose_terms = terms(f"{leaves} {text}")
         data_terms = (1, *terms(str(fingerprint))) if fingerprint else (0, 0, 0, 0, 0)
-        asks = (not leaves and self.has_join_request()) + self.is_preempted * _PREEMPTED + is_request * _REQUEST
+        asks = (
+            (not leaves and self.has_join_request())
+            + self.is_preempted * _PREEMPTED
+            + is_request * _REQUEST
+        )
         interrupt = self.monitor.interrupt
         state = 1 + leaves * _LEAVING + bool(stays or interrupt.reason) * _FAILED
         local = np.array([value, state, asks, *purpose_terms, *data_terms], np.int64)
         try:
             while True:
-                total, present, all_asks, *sums = self._communicate(local.copy(), text, reduces=True).tolist()
+                total, present, all_asks, *sums = self._communicate(
+                    local.copy(), text, reduces=True
+                ).tolist()
                 if all_asks < _REQUEST or present >= _FAILED:
                     break
                 self.serve(self._gather_texts(text if is_request else ""))
@@ -180,7 +234,9 @@ class Coordinator:
             self.monitor.exit_barrier()
         self.monitor.num_barriers += is_request  # refused, it has ended the others' barrier
         leaving, count = divmod(present % _FAILED, _LEAVING)  # a rank may have been lost since
-        self.is_any_preempted, self.has_join_requests = map(bool, divmod(all_asks % _REQUEST, _PREEMPTED))
+        self.is_any_preempted, self.has_join_requests = map(
+            bool, divmod(all_asks % _REQUEST, _PREEMPTED)
+        )
         if present >= _FAILED and not leaving:
             interrupt.reason = max(self._gather_texts(interrupt.reason))
             interrupt.check()
@@ -199,11 +255,16 @@ class Coordinator:
 
     def _communicate(self, array: np.ndarray, purpose: str, *, reduces: bool = False) -> np.ndarray:
         try:
-            return self._control.all_reduce_array(array) if reduces else self._control.all_gather_array(array)
+            return (
+                self._control.all_reduce_array(array)
+                if reduces
+                else self._control.all_gather_array(array)
+            )
         except Exception as error:
             self._is_closed = True
             raise RankMismatchError(
-                f"Rank {self._control.rank} lost the connection to another rank. That rank died; its own output says why.",
+                f"Rank {self._control.rank} lost the connection to another rank. That rank died; "
+                "its own output says why.",
                 before=purpose,
                 cause=f"{type(error).__name__}: {error}",
             ) from error
@@ -225,18 +286,21 @@ class Coordinator:
         atexit.register(self._leave_at_exit)
         owner = threading.current_thread()
         if owner is not threading.main_thread():
-            threading.Thread(target=self._leave_after, args=(owner,), daemon=True, name="tfdist-leave").start()
+            threading.Thread(
+                target=self._leave_after, args=(owner,), daemon=True, name="tfdist-leave"
+            ).start()
 
     def _leave_after(self, owner: threading.Thread) -> None:
         """Leaves when the training thread ends in a process that lives on, as under Ray Train."""
         while owner.is_alive():  # threads that Python has not started cannot be joined
             time.sleep(_POLL_S)
-        time.sleep(_LEAVE_AFTER_ERROR_S)  # if it failed, its launcher ends all ranks first, and reports why
+        # If it failed, its launcher ends all ranks first, and reports why.
+        time.sleep(_LEAVE_AFTER_ERROR_S)
         self.leave("its training function ended")
 
     def _leave_at_exit(self) -> None:
-        # A launcher ends the job at the first failure, which should be that of the rank with the cause. That rank may still be
-        # waiting for this one to leave, so the delay comes last.
+        # A launcher ends the job at the first failure, which should be that of the rank with the
+        # cause. That rank may still be waiting for this one to leave, so the delay comes last.
         delay_s = _EXIT_DELAY_S * bool(self._peer_has_left or self.monitor.interrupt.reason)
         if self._failure:
             self._leave_or_abort()
@@ -245,25 +309,38 @@ class Coordinator:
         time.sleep(delay_s)
 
     def _leave_or_abort(self) -> None:
-        # After an error the others may be in a step that this rank will never finish: then they never reach the barrier.
+        # After an error the others may be in a step that this rank will never finish: then they
+        # never reach the barrier.
         thread = threading.Thread(target=self.leave, args=(self._failure,), daemon=True)
         thread.start()
-        end_s, limit_s = time.monotonic() + _LEAVE_AFTER_ERROR_S, time.monotonic() + self.monitor.timeout_s
+        end_s, limit_s = (
+            time.monotonic() + _LEAVE_AFTER_ERROR_S,
+            time.monotonic() + self.monitor.timeout_s,
+        )
         while thread.is_alive() and time.monotonic() < end_s:
             thread.join(_POLL_S)
             if self.monitor.unwinding:  # aborting would lose the checkpoint that a rank is writing
                 end_s = min(time.monotonic(), limit_s) + _LEAVE_AFTER_ERROR_S
         if thread.is_alive():
-            _log.error("Rank %d failed (%s) while the others wait in a step; aborting the job.", self._control.rank, self._failure)
+            _log.error(
+                "Rank %d failed (%s) while the others wait in a step; aborting the job.",
+                self._control.rank,
+                self._failure,
+            )
             self._control.abort()
 
 
-@patch("Exit handlers are not told whether an exception ends the process, and a failed rank must report that to the others.")
+@patch(
+    "Exit handlers are not told whether an exception ends the process, and a failed rank must "
+    "report that to the others."
+)
 def patch_excepthook(patch: Patch) -> None:
     """Records an uncaught exception in every coordinator."""
     previous = sys.excepthook
 
-    def record_failure(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def record_failure(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
         for coordinator in _coordinators:
             coordinator._failure = describe_error(error)
         previous(kind, error, trace)

@@ -24,8 +24,9 @@ from tfdist.xla.scopes import outside_xla
 class ElasticSubgroup:
     """The ranks of this host, or all ranks, on TCP connections of their own.
 
-    Ranks notice a loss in different local steps, so there is no step that all could repeat. Instead, each all-reduce returns this
-    rank's own values from then on, until the ranks meet, make their state equal, and `connect` again.
+    Ranks notice a loss in different local steps, so there is no step that all could repeat.
+    Instead, each all-reduce returns this rank's own values from then on, until the ranks meet, make
+    their state equal, and `connect` again.
 
     Attributes:
         is_broken: Whether this rank is on its own.
@@ -35,22 +36,30 @@ class ElasticSubgroup:
         self._mesh, self._group, self._by_host, self.is_broken = mesh, group, by_host, True
         self._transport: TcpTransport | None = None
         self._compressed: ElasticReducer | None = None
-        self._queue: queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]] | None = None
+        self._queue: (
+            queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]] | None
+        ) = None
 
     def connect(self) -> None:
         """Continues with the current ranks, all of which call it."""
         self.stop()
         world, reducer = self._group.global_world, self._group.elastic_reducer
-        ranks = self._group.all_gather_stacked(np.array(self._mesh.rank), "connect for local steps").tolist()
+        ranks = self._group.all_gather_stacked(
+            np.array(self._mesh.rank), "connect for local steps"
+        ).tolist()
         host = next(group for group in world.topology.groups if world.rank in group)
         peers = [ranks[index] for index in host] if self._by_host else ranks
         if self._transport is None:
             self._transport = TcpTransport(self._mesh, peers)
         else:
             self._transport.connect(peers)
-        self._ring = PlannedAllReduce(PlanRunner(self._transport), lambda length, itemsize: ring(len(peers), length))
+        self._ring = PlannedAllReduce(
+            PlanRunner(self._transport), lambda length, itemsize: ring(len(peers), length)
+        )
         if reducer is not None and reducer.is_connected and not self._by_host:
-            self._compressed = self._compressed or ElasticReducer(self._group.reducers.compression, reducer)
+            self._compressed = self._compressed or ElasticReducer(
+                self._group.reducers.compression, reducer
+            )
             self._compressed.connect(self._mesh, ranks, world.topology)
         self._is_alone, self.is_broken = len(peers) == 1, False
 
@@ -64,7 +73,12 @@ class ElasticSubgroup:
     def all_reduce(self, flat: tf.Tensor) -> tf.Tensor:
         """Sums a tensor of one dimension, in a graph or eagerly."""
         with outside_xla():
-            total = tf.numpy_function(lambda own: self._or_own(self._ring, own), [flat], flat.dtype, name="tfdist_subgroup")
+            total = tf.numpy_function(
+                lambda own: self._or_own(self._ring, own),
+                [flat],
+                flat.dtype,
+                name="tfdist_subgroup",
+            )
         total.set_shape(flat.shape)
         return total
 
@@ -72,17 +86,23 @@ class ElasticSubgroup:
         """As `SubgroupReducer.begin_weighted`."""
 
         def reduce(array: np.ndarray) -> np.ndarray:
-            if self._compressed is None or not is_worth_compressing([tf.TensorSpec([len(array) - 1])]):
+            if self._compressed is None or not is_worth_compressing(
+                [tf.TensorSpec([len(array) - 1])]
+            ):
                 return self._ring(array)
             weight = self._ring(array[-1:])
             divisor = np.maximum(weight, 1)  # sums over many samples would overflow float16
-            steps = self._compressed.steps([[tf.constant(array[:-1] / divisor)]], state.local("background", None))
+            steps = self._compressed.steps(
+                [[tf.constant(array[:-1] / divisor)]], state.local("background", None)
+            )
             (mean,) = run_steps(steps, lambda collective: collective("tfdist_subgroup"))
             return np.concatenate([(mean * divisor).numpy(), weight])
 
         if self._queue is None:
             self._queue = queue.SimpleQueue()
-            threading.Thread(target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-subgroup").start()
+            threading.Thread(
+                target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-subgroup"
+            ).start()
         self._queue.put((lambda: self._or_own(reduce, packed), future := Future[np.ndarray]()))
         return future
 

@@ -1,4 +1,6 @@
-"""The executor: divides collectives into buckets, and sends their messages in one order on all ranks."""
+"""The executor: divides collectives into buckets, and sends their messages in one order on all
+ranks.
+"""
 
 import collections
 import contextlib
@@ -16,7 +18,14 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import distinct, graph_state
 from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
-from tfdist.comm.reducers.base import are_known, BucketReducer, is_worth_compressing, Message, Steps, when_due
+from tfdist.comm.reducers.base import (
+    are_known,
+    BucketReducer,
+    is_worth_compressing,
+    Message,
+    Steps,
+    when_due,
+)
 from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.native import NativeReducer
@@ -40,9 +49,10 @@ class Sequencer:
     token -> barrier -> token ... -> bucket 0, bucket 1                         one that matches by name
     ```
 
-    A graph sends nothing before its barrier, so a rank that does something else, or has left, is detected before the others wait
-    for it. Each `->` through the token, a variable, makes TensorFlow keep the program order, also between functions, loops and
-    conditions, which it would otherwise run concurrently.
+    A graph sends nothing before its barrier, so a rank that does something else, or has left, is
+    detected before the others wait for it. Each `->` through the token, a variable, makes
+    TensorFlow keep the program order, also between functions, loops and conditions, which it would
+    otherwise run concurrently.
 
     Attributes:
         clock: Times what is traced while it is set.
@@ -57,9 +67,16 @@ class Sequencer:
             self._token = host_variable(0, tf.int64)
 
     def barrier(
-        self, purpose: Callable[[], str], value: int | tf.Tensor, fingerprint: int | tf.Tensor = 0, *, maximum: bool = False
+        self,
+        purpose: Callable[[], str],
+        value: int | tf.Tensor,
+        fingerprint: int | tf.Tensor = 0,
+        *,
+        maximum: bool = False,
     ) -> tf.Tensor:
-        """Runs `Coordinator.barrier` before all else that this graph sends; returns the sum, or the maximum, as int64.
+        """Runs `Coordinator.barrier` before all else that this graph sends.
+
+        Returns the sum, or the maximum, as int64.
 
         `purpose` is called each time the barrier runs, not when it is traced.
         """
@@ -70,8 +87,12 @@ class Sequencer:
             with contextlib.nullcontext() if self.clock is None else self.clock.waiting():
                 try:
                     if maximum:
-                        return np.array(max(self._coordinator.gather(purpose(), int(number))), np.int64)
-                    return np.array(self._coordinator.barrier(purpose(), int(number), int(checksum)), np.int64)
+                        return np.array(
+                            max(self._coordinator.gather(purpose(), int(number))), np.int64
+                        )
+                    return np.array(
+                        self._coordinator.barrier(purpose(), int(number), int(checksum)), np.int64
+                    )
                 except RankMismatchError as error:
                     self.mismatch = error
                     raise
@@ -80,7 +101,9 @@ class Sequencer:
             return tf.constant(exchange(np.asarray(value), np.asarray(fingerprint)))
         with tf.device("CPU:0"):
             numbers = [tf.cast(value, tf.int64), tf.cast(fingerprint, tf.int64)]
-            total = self._in_order(lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier"))
+            total = self._in_order(
+                lambda: tf.numpy_function(exchange, numbers, tf.int64, name="tfdist_barrier")
+            )
         total.set_shape([])
         graph_state()["barrier"] = total
         return total
@@ -90,7 +113,10 @@ class Sequencer:
         return self._coordinator.first_text(purpose, text)
 
     def between_collectives(self, operation: Callable[[], _Result]) -> _Result:
-        """Orders an operation that may use the control plane. It takes no name, so some ranks' graphs may leave it out."""
+        """Orders an operation that may use the control plane.
+
+        It takes no name, so some ranks' graphs may leave it out.
+        """
         if self._backend.is_alone or tf.executing_eagerly():
             return operation()
         return self._in_order(operation)
@@ -101,28 +127,39 @@ class Sequencer:
         return self.clock.sending(values, send)
 
     def _run(self, buckets: list[Steps], *, is_bounded: bool = False) -> list[list[tf.Tensor]]:
-        """Interleaves the buckets: the first message of a new one, then the next message of each active one.
+        """Interleaves the buckets: the first message of a new one, then the next message of each
+        active one.
 
-        If it `is_bounded`, a bucket is packed only once the last that is no longer active is unpacked, so that few are in memory.
+        If it `is_bounded`, a bucket is packed only once the last that is no longer active is
+        unpacked, so that few are in memory.
         """
         sums: list[Copies] = [[] for _ in buckets]
         replies: dict[int, object] = {}
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
-        gate = []  # precedes the first bucket, whose preparation may start to send if it is on the host
+        # Precedes the first bucket, whose preparation may start to send if it is on the host.
+        gate = []
         if not tf.executing_eagerly() and self._backend is self._backend.host:
             with outside_xla():
-                gate = [self._graph_barrier("reduce"), *([self._read_token()] if self._backend.in_order else [])]
+                gate = [
+                    self._graph_barrier("reduce"),
+                    *([self._read_token()] if self._backend.in_order else []),
+                ]
         waiting, active, unpacked = list(range(len(buckets))), list[int](), list[object]()
         while waiting or active:
             active = waiting[:1] + active
             waiting = waiting[1:]
             for bucket in list(active):
-                # Buckets are prepared in this order too, or the first one would wait for the work of others.
+                # Buckets are prepared in this order too, or the first one would wait for the work
+                # of others.
                 reply = replies.pop(bucket, None)
-                with tf.control_dependencies([] if is_bounded and reply is not None else gate + unpacked):
+                with tf.control_dependencies(
+                    [] if is_bounded and reply is not None else gate + unpacked
+                ):
                     message, sums[bucket] = _next(buckets[bucket], reply)
                 if message is None:
-                    unpacked = [each for each in (reply, *sums[bucket]) if is_bounded and each is not None]
+                    unpacked = [
+                        each for each in (reply, *sums[bucket]) if is_bounded and each is not None
+                    ]
                     active.remove(bucket)
                     continue
                 gate = gate if message.ready is None else [message.ready]
@@ -142,7 +179,9 @@ class Sequencer:
         return sums
 
     def send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
-        """Runs one collective after the graph's barrier, under a name that is equal on all ranks."""
+        """Runs one collective after the graph's barrier, under a name that is equal on all
+        ranks.
+        """
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
         barrier, notes = self._graph_barrier(kind), graph_state()
@@ -151,12 +190,14 @@ class Sequencer:
             if in_order or self._backend.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
             result = send(f"tfdist.{kind}.{number}")
-        # A backend's operation may not be stateful: a rank that ignores its result would prune it, and the others would hang.
+        # A backend's operation may not be stateful: a rank that ignores its result would prune it,
+        # and the others would hang.
         with outside_xla():
             used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
         with outside_xla(), tf.device("CPU:0"):
             keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
-            # The next graph, or the next run of this one, may use the same names: its barrier must wait for this message.
+            # The next graph, or the next run of this one, may use the same names: its barrier must
+            # wait for this message.
             with tf.control_dependencies([keep_alive]):
                 self._token.assign_add(1)
         return result
@@ -189,15 +230,19 @@ def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]
 class Executor(Sequencer):
     """Runs collectives on lists of tensors, bucket by bucket.
 
-    `fusion_bytes` limits a bucket; see `plan_gradients`. `compressed_reducer` is for gradients, and is `exact_reducer` without
-    compression; `owner_reducer` is for sharding; `small_reducer` is for a few kilobytes.
+    `fusion_bytes` limits a bucket; see `plan_gradients`. `compressed_reducer` is for gradients, and
+    is `exact_reducer` without compression; `owner_reducer` is for sharding; `small_reducer` is for
+    a few kilobytes.
 
     Attributes:
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.
-        overlaps: Whether a compiled backward pass is cut after each bucket, so that the network works meanwhile.
-        fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs more than overlap gains.
-        factory: Creates the reducers that depend on the topology; only a strategy's executor has one.
+        overlaps: Whether a compiled backward pass is cut after each bucket, so that the network
+            works meanwhile.
+        fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs
+            more than overlap gains.
+        factory: Creates the reducers that depend on the topology; only a strategy's executor has
+            one.
         elastic_reducer: Compresses in an elastic job, which connects it.
     """
 
@@ -215,11 +260,18 @@ class Executor(Sequencer):
         small_reducer: BucketReducer | None = None,
     ) -> None:
         super().__init__(backend, coordinator)
-        self.local, self.host_reducer, self._fusion_bytes = LocalDevices(), exact_reducer, fusion_bytes
+        self.local, self.host_reducer, self._fusion_bytes = (
+            LocalDevices(),
+            exact_reducer,
+            fusion_bytes,
+        )
         self.overlaps = self.fills_buckets = False
         self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
-        self.compresses, self.is_low_rank = compressed_reducer is not exact_reducer, compressed_reducer.is_low_rank
+        self.compresses, self.is_low_rank = (
+            compressed_reducer is not exact_reducer,
+            compressed_reducer.is_low_rank,
+        )
         if owner_reducer is not None:
             self._owner_reducer = owner_reducer
 
@@ -227,14 +279,22 @@ class Executor(Sequencer):
     def background(self) -> BackgroundReducer:
         """The reducer for arrays that are all-reduced beside the steps."""
         reducer = self.host_reducer
-        return reducer if isinstance(reducer, BackgroundReducer) else BackgroundReducer(BlockingAllReduce(self._backend.host))
+        return (
+            reducer
+            if isinstance(reducer, BackgroundReducer)
+            else BackgroundReducer(BlockingAllReduce(self._backend.host))
+        )
 
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
         return are_known(sent) and sum(map(size_bytes, sent)) <= _SMALL_BYTES
 
-    def all_reduce(self, values: list[Copies], state: ReducerState | None = None) -> list[tf.Tensor]:
-        """Sums each value over all devices of all ranks; given a reducer state, they are gradients and may be compressed."""
+    def all_reduce(
+        self, values: list[Copies], state: ReducerState | None = None
+    ) -> list[tf.Tensor]:
+        """Sums each value over all devices of all ranks; given a reducer state, they are gradients
+        and may be compressed.
+        """
         if self._backend.is_alone or not values:
             return self.local.all_reduce(values)
         reduce = functools.partial(self._all_reduce, values)
@@ -247,42 +307,71 @@ class Executor(Sequencer):
         if self._backend.is_alone:
             return tensor
         with tf.device(self.local.first):
-            return self._timed([tensor], lambda: self.send(lambda name: self._backend.all_gather(tensor, name), "gather"))
+            return self._timed(
+                [tensor],
+                lambda: self.send(lambda name: self._backend.all_gather(tensor, name), "gather"),
+            )
 
     def _all_reduce(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
-        # The small reducer blocks, so in a large all-reduce even small buckets avoid it: others become ready meanwhile.
+        # The small reducer blocks, so in a large all-reduce even small buckets avoid it: others
+        # become ready meanwhile.
         exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]
             if state is None or not self.compresses or not is_worth_compressing(firsts):
-                return exact_reducer.only_steps(on_wire) if len(bucket) == len(values) else exact_reducer.steps(on_wire)
-            return self._compressed_reducer.steps(on_wire, state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes"))
+                return (
+                    exact_reducer.only_steps(on_wire)
+                    if len(bucket) == len(values)
+                    else exact_reducer.steps(on_wire)
+                )
+            return self._compressed_reducer.steps(
+                on_wire, state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes")
+            )
 
         # A low-rank reducer is bound by the number of messages, not by their bytes.
-        plan = plan_buckets if self.fills_buckets or (state is not None and self.is_low_rank) else plan_gradients
+        plan = (
+            plan_buckets
+            if self.fills_buckets or (state is not None and self.is_low_rank)
+            else plan_gradients
+        )
         return self._in_buckets(values, steps, plan)
 
-    def to_owners(self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None) -> list[tf.Tensor]:
-        """Reduce-scatter: like `all_reduce`, but each sum arrives only at its owner; other ranks get None."""
-        if state is not None and self.is_low_rank:  # each rank needs the sums of the factors, for its residual and its next step
+    def to_owners(
+        self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
+    ) -> list[tf.Tensor]:
+        """Reduce-scatter: like `all_reduce`, but each sum arrives only at its owner; other ranks
+        get None.
+        """
+        # Each rank needs the sums of the factors, for its residual and its next step.
+        if state is not None and self.is_low_rank:
             totals = self.all_reduce(values, state.within(f"{len(values)} owned"))
-            return [total if owner == self._owner_reducer.rank else None for total, owner in zip(totals, owners, strict=True)]
+            return [
+                total if owner == self._owner_reducer.rank else None
+                for total, owner in zip(totals, owners, strict=True)
+            ]
 
         def steps(number: int, tensors: list[tf.Tensor], places: Sequence[int]) -> Steps:
-            return self._owner_reducer.to_owners(tensors, places, state and state.within(f"owned {number}"))
+            return self._owner_reducer.to_owners(
+                tensors, places, state and state.within(f"owned {number}")
+            )
 
         return self._by_owner(steps, values, owners)
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Broadcasts each value from its owner."""
         found = self._by_owner(
-            lambda number, *bucket: self._owner_reducer.from_owners(*bucket), [[each] for each in values], owners
+            lambda number, *bucket: self._owner_reducer.from_owners(*bucket),
+            [[each] for each in values],
+            owners,
         )
         return [own if value is None else value for value, own in zip(found, values, strict=True)]
 
-    @tf.autograph.experimental.do_not_convert  # in an update of Keras 2, it would warn of the generator
-    def _by_owner(self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]) -> list[tf.Tensor]:
+    # In an update of Keras 2, it would warn of the generator.
+    @tf.autograph.experimental.do_not_convert
+    def _by_owner(
+        self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]
+    ) -> list[tf.Tensor]:
         dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
         chunks = Chunks(values, dtypes, owners, self._fusion_bytes, self._owner_reducer.size)
 
@@ -291,29 +380,55 @@ class Executor(Sequencer):
             results = yield from collective(number, self.local.all_reduce(on_wire), places)
             return list(map(chunks.complete, message, results))
 
-        # XLA computes values straight into their buckets, and would need a segment for each one that waits.
-        found = self._in_buckets(chunks.values, steps, lambda *_: chunks.messages, is_bounded=not is_compiled())
-        whole = {source: result for source, result in zip(chunks.sources, found, strict=True) if result is not None}
+        # XLA computes values straight into their buckets, and would need a segment for each one
+        # that waits.
+        found = self._in_buckets(
+            chunks.values, steps, lambda *_: chunks.messages, is_bounded=not is_compiled()
+        )
+        whole = {
+            source: result
+            for source, result in zip(chunks.sources, found, strict=True)
+            if result is not None
+        }
         return [whole.get(source) for source in range(len(values))]
 
     def _in_buckets(
-        self, values: list[Copies], steps: Callable[..., Steps], plan: Callable[..., list[list[int]]], *, is_bounded: bool = False
+        self,
+        values: list[Copies],
+        steps: Callable[..., Steps],
+        plan: Callable[..., list[list[int]]],
+        *,
+        is_bounded: bool = False,
     ) -> list[tf.Tensor]:
-        """Runs `steps(number, indices, values)` for each bucket of the plan; returns the results in the order of `values`."""
-        on_wire = [[cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values]
+        """Runs `steps(number, indices, values)` for each bucket of the plan.
+
+        Returns the results in the order of `values`.
+        """
+        on_wire = [
+            [cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values
+        ]
         firsts = [copies[0] for copies in on_wire]
-        buckets = plan([size_bytes(tensor) for tensor in firsts], [tensor.dtype.name for tensor in firsts], self._fusion_bytes)
+        buckets = plan(
+            [size_bytes(tensor) for tensor in firsts],
+            [tensor.dtype.name for tensor in firsts],
+            self._fusion_bytes,
+        )
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets)
         with tf.device(self.local.first):
-            each = [steps(number, bucket, [on_wire[index] for index in bucket]) for number, bucket in enumerate(buckets)]
+            each = [
+                steps(number, bucket, [on_wire[index] for index in bucket])
+                for number, bucket in enumerate(buckets)
+            ]
             found = self._run(each, is_bounded=is_bounded)
         results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
         given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
         return [None if result is None else cast(result, dtype) for result, dtype in given]
 
     def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
-        """The dtype in which the backend adds: float32 for halves, which would overflow, and which some backends add slowly."""
+        """The dtype in which the backend adds: float32 for halves, which would overflow, and which
+        some backends add slowly.
+        """
         if dtype.name in self._backend.sum_dtypes:
             return dtype
         return tf.float32 if dtype.is_floating else tf.int64

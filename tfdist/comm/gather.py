@@ -10,19 +10,30 @@ Gather = Callable[[tf.Tensor], tf.Tensor]
 
 
 def gather_samples(copies: Sequence[Samples], gather: Gather) -> Samples:
-    """Concatenates the tensors of this rank's replicas, then those of all ranks by `gather`, which takes dense ones."""
+    """Concatenates the tensors of this rank's replicas, then those of all ranks by `gather`, which
+    takes dense ones.
+    """
     if isinstance(copies[0], tf.SparseTensor):
         return _sparse(tf.sparse.concat(0, list(copies), expand_nonconcat_dims=True), gather)
     return _dense_or_ragged(tf.concat(list(copies), 0), gather)
 
 
-def _dense_or_ragged(local: tf.Tensor | tf.RaggedTensor, gather: Gather) -> tf.Tensor | tf.RaggedTensor:
+def _dense_or_ragged(
+    local: tf.Tensor | tf.RaggedTensor, gather: Gather
+) -> tf.Tensor | tf.RaggedTensor:
     if isinstance(local, tf.RaggedTensor):
-        values, lengths = _dense_or_ragged(local.values, gather), _dense_or_ragged(local.row_lengths(), gather)
+        values, lengths = (
+            _dense_or_ragged(local.values, gather),
+            _dense_or_ragged(local.row_lengths(), gather),
+        )
         if local.uniform_row_length is not None:
-            return tf.RaggedTensor.from_uniform_row_length(values, local.uniform_row_length, tf.size(lengths), validate=False)
+            return tf.RaggedTensor.from_uniform_row_length(
+                values, local.uniform_row_length, tf.size(lengths), validate=False
+            )
         return tf.RaggedTensor.from_row_lengths(values, lengths, validate=False)
-    whole = tf.cast(gather(tf.cast(local, tf.uint8)), tf.bool) if local.dtype.is_bool else gather(local)
+    whole = (
+        tf.cast(gather(tf.cast(local, tf.uint8)), tf.bool) if local.dtype.is_bool else gather(local)
+    )
     if local.shape.rank:
         whole.set_shape([None, *local.shape[1:]])
     return whole
@@ -30,7 +41,9 @@ def _dense_or_ragged(local: tf.Tensor | tf.RaggedTensor, gather: Gather) -> tf.T
 
 def _sparse(local: tf.SparseTensor, gather: Gather) -> tf.SparseTensor:
     # Each rank's shape, and its number of values.
-    sizes = _dense_or_ragged(tf.concat([local.dense_shape, tf.shape(local.values, tf.int64)], 0)[None], gather)
+    sizes = _dense_or_ragged(
+        tf.concat([local.dense_shape, tf.shape(local.values, tf.int64)], 0)[None], gather
+    )
     shapes, counts = sizes[:, :-1], sizes[:, -1]
     indices = _dense_or_ragged(local.indices, gather)
     offsets = tf.repeat(tf.cumsum(shapes[:, 0], exclusive=True), counts)

@@ -19,7 +19,8 @@ class LocalDevices:
     """Adds on the first device, from which TensorFlow copies the sum; on CPUs nothing is faster.
 
     Attributes:
-        first: The device of what a rank computes once for its replicas; "" leaves that to TensorFlow.
+        first: The device of what a rank computes once for its replicas; "" leaves that to
+            TensorFlow.
     """
 
     first = ""
@@ -38,41 +39,72 @@ class LocalDevices:
 
 
 class LocalCollectives(LocalDevices):
-    """Uses collectives, after which each device has its own result. Eager code, in which they would block, does without."""
+    """Uses collectives, after which each device has its own result.
+
+    Eager code, in which they would block, does without.
+    """
 
     def __init__(self, group: CollectiveGroup, fusion_bytes: int) -> None:
         self._group, self._fusion_bytes, self.first = group, fusion_bytes, group.devices[0]
 
     def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
         totals: dict[int, tf.Tensor] = {}
-        sent = [index for index, copies in enumerate(values) if len(copies) > 1 and self._takes(copies[0])]
+        sent = [
+            index
+            for index, copies in enumerate(values)
+            if len(copies) > 1 and self._takes(copies[0])
+        ]
         firsts = [values[index][0] for index in sent]
-        plan = plan_gradients(list(map(size_bytes, firsts)), [first.dtype.name for first in firsts], self._fusion_bytes)
+        plan = plan_gradients(
+            list(map(size_bytes, firsts)),
+            [first.dtype.name for first in firsts],
+            self._fusion_bytes,
+        )
         values, buckets = list(values), [[sent[position] for position in bucket] for bucket in plan]
         if is_compiled():
             cut_after_buckets(values, buckets)
         for bucket in buckets:
             packed = join_on_devices(self._group.devices, [values[index] for index in bucket])
             sums = self._group.all_reduce(packed, "tfdist.local")
-            totals |= zip(bucket, split_on_devices(sums, [values[index] for index in bucket]), strict=True)
-        return [totals[index] if index in totals else sum_copies([copies])[0] for index, copies in enumerate(values)]
+            totals |= zip(
+                bucket, split_on_devices(sums, [values[index] for index in bucket]), strict=True
+            )
+        return [
+            totals[index] if index in totals else sum_copies([copies])[0]
+            for index, copies in enumerate(values)
+        ]
 
     def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-        """By the all-reduce of each tensor between zeros: TensorFlow's all-gather needs equal lengths, and reorders GPUs."""
+        """By the all-reduce of each tensor between zeros: TensorFlow's all-gather needs equal
+        lengths, and reorders GPUs.
+        """
         if len(tensors) == 1 or not self._takes(tensors[0]):
             return super().concatenate(tensors)
-        shapes = [_on(device, tf.shape, tensor) for device, tensor in zip(self._group.devices, tensors, strict=True)]
+        shapes = [
+            _on(device, tf.shape, tensor)
+            for device, tensor in zip(self._group.devices, tensors, strict=True)
+        ]
         padded = []
         for index, device in enumerate(self._group.devices):
             with tf.device(device):
-                parts = [tensors[index] if at == index else tf.zeros(shape, tensors[0].dtype) for at, shape in enumerate(shapes)]
+                parts = [
+                    tensors[index] if at == index else tf.zeros(shape, tensors[0].dtype)
+                    for at, shape in enumerate(shapes)
+                ]
                 padded.append([tf.concat(parts, 0)])
         return self.all_reduce([list(itertools.chain(*padded))])[0]
 
     def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
         """By an all-reduce with zeros: TensorFlow's broadcast takes no ordering token."""
-        sent = [index for index, tensor in enumerate(tensors) if copies_of(tensor) is None and self._takes(tensor)]
-        values = [[tensors[i], *(_zeros_on(device, tensors[i]) for device in self._group.devices[1:])] for i in sent]
+        sent = [
+            index
+            for index, tensor in enumerate(tensors)
+            if copies_of(tensor) is None and self._takes(tensor)
+        ]
+        values = [
+            [tensors[i], *(_zeros_on(device, tensors[i]) for device in self._group.devices[1:])]
+            for i in sent
+        ]
         found = dict(zip(sent, self.all_reduce(values), strict=True))
         return [found.get(index, tensor) for index, tensor in enumerate(tensors)]
 
@@ -81,7 +113,9 @@ class LocalCollectives(LocalDevices):
 
 
 def join_on_devices(devices: Sequence[str], values: list[Copies]) -> list[tf.Tensor]:
-    """Each device's copies of a bucket as one flat tensor, which is never empty: a collective would refuse that."""
+    """Each device's copies of a bucket as one flat tensor, which is never empty: a collective would
+    refuse that.
+    """
     packed = []
     for device, copies in zip(devices, zip(*values, strict=True), strict=True):
         with tf.device(device):

@@ -36,16 +36,21 @@ EVEN = 2**62
 
 
 class ProcessGroup:
-    """Collectives over all devices of all ranks: on tensors, in a graph or eagerly, and on arrays of the host.
+    """Collectives over all devices of all ranks: on tensors, in a graph or eagerly, and on arrays
+    of the host.
 
     All ranks must call the same methods in the same order; each barrier checks that they do.
 
     Attributes:
         global_world: All ranks, also while this one is isolated.
-        is_isolated: Whether tensor collectives stay within this rank, as in the local step of a sync policy.
-        has_constants: Whether a graph was built with the numbers of `world`, and must be traced again when they change.
-        first_random_stream: The first stream of random numbers of this rank's replicas; it stays when ranks change.
-        ranks_per_model: How many consecutive ranks train one copy of the model in local steps: those of a pipeline.
+        is_isolated: Whether tensor collectives stay within this rank, as in the local step of a
+            sync policy.
+        has_constants: Whether a graph was built with the numbers of `world`, and must be traced
+            again when they change.
+        first_random_stream: The first stream of random numbers of this rank's replicas; it stays
+            when ranks change.
+        ranks_per_model: How many consecutive ranks train one copy of the model in local steps:
+            those of a pipeline.
     """
 
     is_isolated = has_constants = False
@@ -53,9 +58,15 @@ class ProcessGroup:
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         self._control, self._backend = communicator
-        self._global_executor, self._local_executor = executor, create_local_executor(executor.local)
+        self._global_executor, self._local_executor = (
+            executor,
+            create_local_executor(executor.local),
+        )
         self.global_world, self.first_random_stream = world, world.first_replica
-        self._fingerprint, self._shards = host_variable(0, tf.int64), host_variable([*world.parts, world.num_replicas], tf.int64)
+        self._fingerprint, self._shards = (
+            host_variable(0, tf.int64),
+            host_variable([*world.parts, world.num_replicas], tf.int64),
+        )
 
     @property
     def active_world(self) -> World:
@@ -91,7 +102,9 @@ class ProcessGroup:
         return self._global_executor.elastic_reducer
 
     def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
-        """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks may change."""
+        """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks
+        may change.
+        """
         if not self.global_world.is_elastic:
             return self.active_world.parts, self.active_world.num_replicas
         with tf.device("CPU:0"):
@@ -117,42 +130,60 @@ class ProcessGroup:
 
     @property
     def device(self) -> str:
-        """Where this rank's sums are, if that is a GPU or stands for one, and should not wait for the host; else empty."""
+        """Where this rank's sums are, if that is a GPU or stands for one, and should not wait for
+        the host; else empty.
+        """
         return self._executor.local.first
 
     def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
         """Waits for all ranks, and returns the sum of their integers."""
         return self._executor.barrier(purpose, value)
 
-    def all_reduce_max(self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample") -> tf.Tensor:
+    def all_reduce_max(
+        self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample"
+    ) -> tf.Tensor:
         """A barrier that returns the largest of the ranks' integers."""
         return self._executor.barrier(lambda: purpose, value, maximum=True)
 
-    def step_barrier(self, purpose: Purpose, samples: tf.Tensor, *, is_last_read: bool) -> tf.Tensor:
-        """The barrier of a step, which also compares the fingerprints of the batches; returns the global batch size.
+    def step_barrier(
+        self, purpose: Purpose, samples: tf.Tensor, *, is_last_read: bool
+    ) -> tf.Tensor:
+        """The barrier of a step, which also compares the fingerprints of the batches.
 
-        If the step's batch `is_last_read` and `EVEN`, that size is known before the barrier ends, and a GPU computes meanwhile.
+        Returns the global batch size.
+
+        If the step's batch `is_last_read` and `EVEN`, that size is known before the barrier ends,
+        and a GPU computes meanwhile.
         """
         with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
-            if self.is_isolated and not tf.executing_eagerly():  # or a collective within a host would add a barrier of all ranks
+            # Or a collective within a host would add a barrier of all ranks.
+            if self.is_isolated and not tf.executing_eagerly():
                 graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():
                 return total
             is_even, expected = fingerprint >= EVEN, samples * self.active_world.size
-            message = 'All ranks must read batches of one size; to allow others, use check_input="off". Expected and received:'
-            tf.raw_ops.Assert(condition=~is_even | (total == expected), data=[message, expected, total])
-            return tf.cond(is_even, lambda: expected, lambda: total)  # waits only for what the branch that is taken needs
+            message = (
+                "All ranks must read batches of one size; to allow others, use "
+                'check_input="off". Expected and received:'
+            )
+            tf.raw_ops.Assert(
+                condition=~is_even | (total == expected), data=[message, expected, total]
+            )
+            # Waits only for what the branch that is taken needs.
+            return tf.cond(is_even, lambda: expected, lambda: total)
 
     def forget_evenness(self) -> None:
         """Makes a step on the batch that was read last wait for its barrier."""
         if self.device:
             with tf.device("CPU:0"):
                 fingerprint = self._fingerprint.read_value()
-                self.record_fingerprint(tf.where(fingerprint >= EVEN, fingerprint - EVEN, fingerprint))
+                self.record_fingerprint(
+                    tf.where(fingerprint >= EVEN, fingerprint - EVEN, fingerprint)
+                )
 
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
         """The same after local steps; returns this rank's share of their samples."""
@@ -161,14 +192,17 @@ class ProcessGroup:
 
     def record_fingerprint(self, fingerprint: tf.Tensor) -> None:
         """Keeps the fingerprint of the batch that was read, for the next step's barrier."""
-        tf.raw_ops.AssignVariableOp(resource=self._fingerprint.handle, value=fingerprint)  # `assign` takes four times as long
+        # `assign` takes four times as long.
+        tf.raw_ops.AssignVariableOp(resource=self._fingerprint.handle, value=fingerprint)
 
     @property
     def last_fingerprint(self) -> int:
         return abs(int(self._fingerprint.numpy())) % EVEN
 
     def mismatch_in(self, message: str) -> RankMismatchError | None:
-        """The error behind a message of TensorFlow, which passes on only the text of what a barrier raises."""
+        """The error behind a message of TensorFlow, which passes on only the text of what a barrier
+        raises.
+        """
         found = self._global_executor.mismatch
         return found if found is not None and str(found) in message else None
 
@@ -180,19 +214,32 @@ class ProcessGroup:
         *,
         merges_slices: bool = True,
     ) -> list[Gradient]:
-        """Sums each value over this rank's devices and over all ranks: dense ones in buckets, sparse ones by all-gather.
+        """Sums each value over this rank's devices and over all ranks: dense ones in buckets,
+        sparse ones by all-gather.
 
         Args:
             values: The copies of each value, one for each device.
-            state: The residuals of compression, for values that may be compressed; None for an exact sum.
-            owners: The only rank that needs each dense sum, which makes this a reduce-scatter; others get None.
-            merges_slices: Whether the slices of a sparse value that have the same index may be added up.
+            state: The residuals of compression, for values that may be compressed; None for an
+                exact sum.
+            owners: The only rank that needs each dense sum, which makes this a reduce-scatter;
+                others get None.
+            merges_slices: Whether the slices of a sparse value that have the same index may be
+                added up.
         """
-        dense = [index for index, copies in enumerate(values) if not isinstance(copies[0], tf.IndexedSlices)]
+        dense = [
+            index
+            for index, copies in enumerate(values)
+            if not isinstance(copies[0], tf.IndexedSlices)
+        ]
         tensors = [values[index] for index in dense]
         with outside_xla(Outside.DYNAMIC):
             others = sorted(set(range(len(values))) - set(dense))
-            sparse = {i: begin_sparse(values[i], self._executor, self.active_world.has_peers, merges_slices) for i in others}
+            sparse = {
+                i: begin_sparse(
+                    values[i], self._executor, self.active_world.has_peers, merges_slices
+                )
+                for i in others
+            }
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
@@ -205,8 +252,12 @@ class ProcessGroup:
         """Sums each dense value over this rank's devices."""
         return self._executor.local.all_reduce(values)
 
-    def mirror(self, totals: Sequence[Gradient | None], destinations: Sequence[object]) -> list[Mirrored | Gradient | None]:
-        """Each value on the devices of its destination, a variable or a distributed value; None stays None."""
+    def mirror(
+        self, totals: Sequence[Gradient | None], destinations: Sequence[object]
+    ) -> list[Mirrored | Gradient | None]:
+        """Each value on the devices of its destination, a variable or a distributed value; None
+        stays None.
+        """
         return mirror(totals, destinations, self._executor.local)
 
     def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
@@ -217,14 +268,22 @@ class ProcessGroup:
         """Concatenates the tensors of all ranks along axis 0, where their lengths may differ."""
         if tensor.dtype != tf.string or not self.active_world.has_peers:
             return self._executor.all_gather(tensor)
-        return gather_strings(tensor, self._executor.all_gather, lambda length: self.all_reduce_max(length, "gather strings"))
+        return gather_strings(
+            tensor,
+            self._executor.all_gather,
+            lambda length: self.all_reduce_max(length, "gather strings"),
+        )
 
     def in_order(self, collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
-        """Runs a subgroup's collective after all earlier ones, under a name that is equal on all ranks."""
+        """Runs a subgroup's collective after all earlier ones, under a name that is equal on all
+        ranks.
+        """
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
     def between_collectives(self, operation: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """Runs an operation that may use the control plane after all earlier collectives, and before all later ones."""
+        """Runs an operation that may use the control plane after all earlier collectives, and
+        before all later ones.
+        """
         return self._executor.between_collectives(operation)
 
     def first_text(self, text: str, purpose: str) -> str:
@@ -242,7 +301,9 @@ class ProcessGroup:
 
     @property
     def is_low_rank(self) -> bool:
-        """Whether a compressed sum holds parts of earlier steps, and only a few directions of this one."""
+        """Whether a compressed sum holds parts of earlier steps, and only a few directions of this
+        one.
+        """
         return self._executor.is_low_rank
 
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
@@ -255,7 +316,10 @@ class ProcessGroup:
         return self._global_executor.background.begin(array)
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
-        """The array of one rank; all have passed a barrier, and give an array of its shape and dtype."""
+        """The array of one rank.
+
+        All have passed a barrier, and give an array of its shape and dtype.
+        """
         return self._control.broadcast_array(array, root)
 
     def broadcast_bytes(self, message: bytes) -> bytes:
@@ -274,10 +338,13 @@ class ProcessGroup:
 
 
 class LocalGroup(ProcessGroup):
-    """The one process of a strategy that is not ours, under which our optimizers and callbacks work too."""
+    """The one process of a strategy that is not ours, under which our optimizers and callbacks work
+    too.
+    """
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
-        # It may be created while a step is traced, so it has none of the variables that only our steps use.
+        # It may be created while a step is traced, so it has none of the variables that only our
+        # steps use.
         self._strategy = strategy
         self._control, self._backend = connect(None)
         self._global_executor = self._local_executor = create_local_executor()
@@ -290,7 +357,8 @@ class LocalGroup(ProcessGroup):
     def active_world(self) -> World:
         if self._strategy.extended._in_multi_worker_mode():
             raise UnsupportedError(
-                "To reach other processes, this needs tfdist.HierarchicalStrategy.", strategy=type(self._strategy).__name__
+                "To reach other processes, this needs tfdist.HierarchicalStrategy.",
+                strategy=type(self._strategy).__name__,
             )
         return World(0, Topology(("localhost",), (int(self._strategy.num_replicas_in_sync),)))
 

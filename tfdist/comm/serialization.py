@@ -1,4 +1,5 @@
-"""Serializes the values that ranks send each other as JSON and raw arrays, so that reading one runs no code of the sender's choice.
+"""Serializes the values that ranks send each other as JSON and raw arrays, so that reading one runs
+no code of the sender's choice.
 
 ```
 4 bytes    the length of the JSON
@@ -29,7 +30,9 @@ _FACTORIES = {repr(each): each for each in (None, int, float, list, dict, set)}
 
 
 class Codec(NamedTuple):
-    """How a value of exactly the type `kind` is split into serializable parts, and built from them as arguments."""
+    """How a value of exactly the type `kind` is split into serializable parts, and built from them
+    as arguments.
+    """
 
     kind: type
     split: Callable[..., Iterable[object]]
@@ -42,30 +45,56 @@ _CODECS = {
     "set": Codec(set, iter, lambda *items: set(items)),
     "frozenset": Codec(frozenset, iter, lambda *items: frozenset(items)),
     "dict": Codec(dict, dict.items, lambda *items: dict(items)),
-    "OrderedDict": Codec(collections.OrderedDict, lambda value: value.items(), lambda *items: collections.OrderedDict(items)),
-    "Counter": Codec(collections.Counter, dict.items, lambda *items: collections.Counter(dict(items))),
+    "OrderedDict": Codec(
+        collections.OrderedDict,
+        lambda value: value.items(),
+        lambda *items: collections.OrderedDict(items),
+    ),
+    "Counter": Codec(
+        collections.Counter, dict.items, lambda *items: collections.Counter(dict(items))
+    ),
     "defaultdict": Codec(
         collections.defaultdict,
-        lambda value: (name if (name := repr(value.default_factory)) in _FACTORIES else value.default_factory, *value.items()),
+        lambda value: (
+            name if (name := repr(value.default_factory)) in _FACTORIES else value.default_factory,
+            *value.items(),
+        ),
         lambda name, *items: collections.defaultdict(_FACTORIES[name], items),
     ),
-    "deque": Codec(collections.deque, lambda value: (value.maxlen, *value), lambda size, *items: collections.deque(items, size)),
-    "int": Codec(int, lambda value: [hex(value)], lambda text: int(text, 16)),  # Python limits the digits of decimal ones
+    "deque": Codec(
+        collections.deque,
+        lambda value: (value.maxlen, *value),
+        lambda size, *items: collections.deque(items, size),
+    ),
+    # Python limits the digits of decimal ones.
+    "int": Codec(int, lambda value: [hex(value)], lambda text: int(text, 16)),
     "complex": Codec(complex, lambda value: (value.real, value.imag), complex),
-    "bytearray": Codec(bytearray, lambda value: [bytes(value)], lambda data: bytearray(memoryview(data))),
+    "bytearray": Codec(
+        bytearray, lambda value: [bytes(value)], lambda data: bytearray(memoryview(data))
+    ),
     "path": Codec(type(pathlib.Path()), lambda value: [str(value)], pathlib.Path),
     "datetime": Codec(
         datetime.datetime,
-        lambda value: (value.isoformat(), value.tzinfo, value.fold),  # the offset alone would lose daylight saving time
-        lambda text, zone, fold: datetime.datetime.fromisoformat(text).replace(tzinfo=zone, fold=fold),
+        # The offset alone would lose daylight saving time.
+        lambda value: (value.isoformat(), value.tzinfo, value.fold),
+        lambda text, zone, fold: datetime.datetime.fromisoformat(text).replace(
+            tzinfo=zone, fold=fold
+        ),
     ),
     "timezone": Codec(datetime.timezone, lambda value: value.__getinitargs__(), datetime.timezone),
-    "timedelta": Codec(datetime.timedelta, lambda value: (value.days, value.seconds, value.microseconds), datetime.timedelta),
+    "timedelta": Codec(
+        datetime.timedelta,
+        lambda value: (value.days, value.seconds, value.microseconds),
+        datetime.timedelta,
+    ),
 }
 
 
 def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
-    """Serializes a value; `codecs` add types, by tag. Raises `UnsupportedError` if it is too large, or naming an unknown type."""
+    """Serializes a value; `codecs` add types, by tag.
+
+    Raises `UnsupportedError` if it is too large, or naming an unknown type.
+    """
     by_type = {codec.kind: (tag, codec) for tag, codec in {**_CODECS, **(codecs or {})}.items()}
     buffers: list[bytes] = []
 
@@ -84,38 +113,63 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
                 return "objects", (value.shape, *value.flat)
             is_ml = _ML_DTYPE.fullmatch(value.dtype.name)
             if not is_ml and not _NUMPY_DTYPE.fullmatch(value.dtype.str):
-                raise UnsupportedError("An array cannot be sent to another rank: use a plain dtype.", dtype=str(value.dtype))
-            return "array", (value.shape, value.dtype.name if is_ml else value.dtype.str, value.tobytes())
+                raise UnsupportedError(
+                    "An array cannot be sent to another rank: use a plain dtype.",
+                    dtype=str(value.dtype),
+                )
+            return "array", (
+                value.shape,
+                value.dtype.name if is_ml else value.dtype.str,
+                value.tobytes(),
+            )
         has_attributes = bool(getattr(value, "__dict__", None))  # which would be lost
-        if isinstance(value, tuple) and not has_attributes and _find_named_tuple(kind.__module__, kind.__qualname__) is kind:
+        if (
+            isinstance(value, tuple)
+            and not has_attributes
+            and _find_named_tuple(kind.__module__, kind.__qualname__) is kind
+        ):
             return "namedtuple", (kind.__module__, kind.__qualname__, *value)
-        if str(kind.__module__).startswith(("keras.", "tensorflow.")):  # they wrap containers to track variables
+        # They wrap containers to track variables.
+        if str(kind.__module__).startswith(("keras.", "tensorflow.")):
             for plain in (list, dict, tuple):
                 if isinstance(value, plain):
                     return split(plain(value))
         raise UnsupportedError(
-            "A value cannot be sent to another rank: use numbers, strings, bytes, arrays and Python's containers of them.",
+            "A value cannot be sent to another rank: use numbers, strings, bytes, arrays and "
+            "Python's containers of them.",
             type=f"{kind.__module__}.{kind.__qualname__}",
         )
 
     def encode(value: object, depth: int) -> object:
-        if value is None or type(value) in (bool, float, str) or (type(value) is int and value.bit_length() < 64):
+        if (
+            value is None
+            or type(value) in (bool, float, str)
+            or (type(value) is int and value.bit_length() < 64)
+        ):
             return value
         if depth > MAX_DEPTH:
-            raise UnsupportedError("A value that contains itself or is nested too deeply cannot be sent.", depth=depth)
+            raise UnsupportedError(
+                "A value that contains itself or is nested too deeply cannot be sent.", depth=depth
+            )
         tag, parts = split(value)
         return [tag, *[encode(part, depth + 1) for part in parts]]
 
     text = json.dumps(encode(value, 0), separators=(",", ":")).encode()
     size = _LENGTH.size + len(text) + sum(map(len, buffers))
     if len(text) > MAX_JSON_BYTES or size > MAX_BYTES:
-        message = f"A value sent to another rank is limited to {MAX_BYTES} bytes, {MAX_JSON_BYTES} of them outside of arrays."
+        message = (
+            f"A value sent to another rank is limited to {MAX_BYTES} bytes, {MAX_JSON_BYTES} of "
+            "them outside of arrays."
+        )
         raise UnsupportedError(message, size=size, outside_of_arrays=len(text))
     return b"".join([_LENGTH.pack(len(text)), text, *buffers])
 
 
 def loads(data: bytes, codecs: Mapping[str, Codec] | None = None) -> object:
-    """The inverse of `dumps`, in memory proportional to the length of `data`. Raises `CommunicationError` if it is malformed."""
+    """The inverse of `dumps`, in memory proportional to the length of `data`.
+
+    Raises `CommunicationError` if it is malformed.
+    """
     offset = 0
 
     def take(length: int) -> bytes:
@@ -125,7 +179,13 @@ def loads(data: bytes, codecs: Mapping[str, Codec] | None = None) -> object:
         return data[offset - length : offset]
 
     builders = {tag: codec.build for tag, codec in {**_CODECS, **(codecs or {})}.items()}
-    builders |= {"bytes": take, "scalar": lambda array: array[()], "array": _array, "objects": _objects, "namedtuple": _named_tuple}
+    builders |= {
+        "bytes": take,
+        "scalar": lambda array: array[()],
+        "array": _array,
+        "objects": _objects,
+        "namedtuple": _named_tuple,
+    }
 
     def decode(node: object, depth: int) -> object:
         if not isinstance(node, list):
@@ -140,7 +200,9 @@ def loads(data: bytes, codecs: Mapping[str, Codec] | None = None) -> object:
         value = decode(json.loads(take(length)), 0)
         _require(offset == len(data), "it has trailing bytes")
     except Exception as error:  # each constructor rejects wrong parts in its own way
-        message = "A message is malformed: all ranks must run the same script and release of tfdist."
+        message = (
+            "A message is malformed: all ranks must run the same script and release of tfdist."
+        )
         raise CommunicationError(message, size=len(data), reason=str(error)[:200]) from error
     return value
 
@@ -167,11 +229,14 @@ def _objects(shape: tuple[int, ...], *items: object) -> np.ndarray:
 
 
 def _find_named_tuple(module: str, name: str) -> type[tuple[object, ...]] | None:
-    """Searches only the dictionaries of modules that are loaded, so that nothing is imported or called."""
+    """Searches only the dictionaries of modules that are loaded, so that nothing is imported or
+    called.
+    """
     found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part)
-    has_names = hasattr(found, "__match_args__") and not hasattr(found, "n_fields")  # those written in C cannot be built alike
+    # Those written in C cannot be built alike.
+    has_names = hasattr(found, "__match_args__") and not hasattr(found, "n_fields")
     return found if isinstance(found, type) and issubclass(found, tuple) and has_names else None
 
 

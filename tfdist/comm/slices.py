@@ -1,6 +1,7 @@
 """Decides which of the replicas' gradient slices are one slice in a single process.
 
-Clipping and Keras 3's optimizers square each slice, so it matters whether two slices of one row are added first.
+Clipping and Keras 3's optimizers square each slice, so it matters whether two slices of one row are
+added first.
 """
 
 import enum
@@ -10,7 +11,10 @@ from typing import NamedTuple
 import tensorflow as tf
 
 _ROWS = 2**32
-"""A key is `index + _ROWS * position`. Slices with equal keys are added, unless the position is 0."""
+"""A key is `index + _ROWS * position`.
+
+Slices with equal keys are added, unless the position is 0.
+"""
 AddRows = Callable[[tf.Tensor], tf.Tensor]
 
 
@@ -18,7 +22,10 @@ class Sharing(enum.Enum):
     """How a replica's lookup relates to that of one process."""
 
     PER_SAMPLE = "each sample has slices of its own, so the replicas' are concatenated"
-    SHARED = "all samples use one result, as of a position embedding, so the replicas' slices are added one by one"
+    SHARED = (
+        "all samples use one result, as of a position embedding, so the replicas' slices are "
+        "added one by one"
+    )
     UNIQUE = "each index of the batch is looked up once, so the replicas' slices are added by index"
 
 
@@ -30,18 +37,24 @@ class Lookup(NamedTuple):
 
 
 def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
-    """Notes the lookups that a gradient consists of, on its indices, which scaling and clipping keep. All ranks must do so."""
-    gradient.indices.tfdist_lookups = [(None if part is gradient.indices else part, sharing) for part, sharing in lookups]
+    """Notes the lookups that a gradient consists of, on its indices, which scaling and clipping
+    keep. All ranks must do so.
+    """
+    gradient.indices.tfdist_lookups = [
+        (None if part is gradient.indices else part, sharing) for part, sharing in lookups
+    ]
 
 
 def lookups_of(gradient: tf.IndexedSlices) -> list[Lookup]:
     """What `note_lookups` has noted; empty if nothing."""
-    noted = getattr(gradient.indices, "tfdist_lookups", ())  # None stands for the tensor itself, to avoid a reference cycle
+    # None stands for the tensor itself, to avoid a reference cycle.
+    noted = getattr(gradient.indices, "tfdist_lookups", ())
     return [Lookup(gradient.indices if part is None else part, sharing) for part, sharing in noted]
 
 
 class SliceMerger:
-    """Gives the slices of one gradient keys, which are sent in place of the indices, and merges slices by them.
+    """Gives the slices of one gradient keys, which are sent in place of the indices, and merges
+    slices by them.
 
     Args:
         copies: The gradient of each local replica.
@@ -54,7 +67,9 @@ class SliceMerger:
 
     def keys(self) -> tf.Tensor:
         """Those of all local replicas, concatenated."""
-        return tf.concat([_keys(copy) if self._has_positions else copy.indices for copy in self._copies], 0)
+        return tf.concat(
+            [_keys(copy) if self._has_positions else copy.indices for copy in self._copies], 0
+        )
 
     def merge(self, keys: tf.Tensor) -> tuple[tf.Tensor, AddRows]:
         """The keys that remain, and a function that adds up the rows of each."""

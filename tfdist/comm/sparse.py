@@ -10,7 +10,9 @@ from tfdist.comm.slices import SliceMerger
 from tfdist.comm.tensors import Copies
 
 
-def begin_sparse(copies: Copies, executor: Executor, has_peers: bool, merges: bool) -> Callable[[], tf.IndexedSlices]:
+def begin_sparse(
+    copies: Copies, executor: Executor, has_peers: bool, merges: bool
+) -> Callable[[], tf.IndexedSlices]:
     """Starts the all-reduce; the function that is returned finishes it."""
     if not executor.local.first:
         return lambda: _on_host(copies, executor, has_peers, merges)
@@ -22,7 +24,11 @@ def _on_host(copies: Copies, executor: Executor, has_peers: bool, merges: bool) 
     merger = SliceMerger(copies, by_index=merges)
     with tf.device(copies[0].device):
         keys, add_rows = merger.merge(merger.keys())
-        rows = add_rows(executor.local.concatenate([copy.values for copy in copies]) if len(copies) > 1 else copies[0].values)
+        rows = add_rows(
+            executor.local.concatenate([copy.values for copy in copies])
+            if len(copies) > 1
+            else copies[0].values
+        )
     if has_peers:
         rows = executor.all_gather(rows)
         keys, add_rows = merger.merge(executor.all_gather(keys))

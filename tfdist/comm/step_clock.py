@@ -15,7 +15,8 @@ _Result = TypeVar("_Result")
 
 
 class StepClock:
-    """Accumulates the time that steps spend on input and on other ranks, while it is set on an `Executor`.
+    """Accumulates the time that steps spend on input and on other ranks, while it is set on an
+    `Executor`.
 
     ```
     input   until the iterator has returned the next batch
@@ -26,11 +27,15 @@ class StepClock:
 
     def __init__(self) -> None:
         self._waited_s = self._read_eagerly_s = self._step_waited_s = self._step_read_s = 0.0
-        self._input_s, self._wire_s, self._idle_since_s = (host_variable(0, tf.float64) for _ in range(3))
+        self._input_s, self._wire_s, self._idle_since_s = (
+            host_variable(0, tf.float64) for _ in range(3)
+        )
         self._sent_bytes = host_variable(0, tf.int64)
 
     def begin_step(self) -> None:
-        """Discards the time since the last step: callbacks and epoch boundaries have barriers too."""
+        """Discards the time since the last step: callbacks and epoch boundaries have barriers
+        too.
+        """
         self._step_waited_s = self._step_read_s = 0.0
 
     def end_step(self) -> None:
@@ -39,7 +44,9 @@ class StepClock:
         self._read_eagerly_s += self._step_read_s
 
     def read(self) -> tuple[float, float, float, int]:
-        """Total seconds of input, waiting and communication, and the bytes passed to the backend."""
+        """Total seconds of input, waiting and communication, and the bytes passed to the
+        backend.
+        """
         input_s = self._read_eagerly_s + float(self._input_s.numpy())
         return input_s, self._waited_s, float(self._wire_s.numpy()), int(self._sent_bytes.numpy())
 
@@ -54,7 +61,9 @@ class StepClock:
             start_s = tf.timestamp()
         with tf.control_dependencies([start_s]):
             batch = next_batch()
-        tensors = [part for part in tf.nest.flatten(batch, expand_composites=True) if part is not None]
+        tensors = [
+            part for part in tf.nest.flatten(batch, expand_composites=True) if part is not None
+        ]
         with tf.device("CPU:0"), tf.control_dependencies(tensors):
             self._input_s.assign_add(tf.timestamp() - start_s)
         return batch
@@ -69,7 +78,9 @@ class StepClock:
             self._step_waited_s += time.perf_counter() - start_s
 
     def sending(self, values: Sequence[tf.Tensor], send: Callable[[], _Result]) -> _Result:
-        """Times a collective in a graph, and counts its input bytes; compression sends fewer, and several rounds send more."""
+        """Times a collective in a graph, and counts its input bytes; compression sends fewer, and
+        several rounds send more.
+        """
         with tf.device("CPU:0"), outside_xla(), tf.control_dependencies(list(values)):
             start_s = tf.timestamp()
         results = send()

@@ -7,8 +7,16 @@ from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 from tfdist.comm.serialization import Codec
 
 TENSOR_CODECS = {
-    "tensor": Codec(EagerTensor, lambda value: (value.numpy(), value.dtype.name), lambda value, dtype: tf.constant(value, dtype)),
-    "sparse": Codec(tf.SparseTensor, lambda value: (value.indices, value.values, value.dense_shape), tf.SparseTensor),
+    "tensor": Codec(
+        EagerTensor,
+        lambda value: (value.numpy(), value.dtype.name),
+        lambda value, dtype: tf.constant(value, dtype),
+    ),
+    "sparse": Codec(
+        tf.SparseTensor,
+        lambda value: (value.indices, value.values, value.dense_shape),
+        tf.SparseTensor,
+    ),
     "ragged": Codec(
         tf.RaggedTensor,
         lambda value: (value.values, value.row_splits, value.uniform_row_length),
@@ -19,6 +27,8 @@ TENSOR_CODECS = {
         ),
     ),
     "variable": Codec(
-        ResourceVariable, lambda value: (value.read_value(), value.trainable), lambda value, trains: ResourceVariable(value, trains)
+        ResourceVariable,
+        lambda value: (value.read_value(), value.trainable),
+        lambda value, trains: ResourceVariable(value, trains),
     ),
 }

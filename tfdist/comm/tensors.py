@@ -15,7 +15,10 @@ Copies: TypeAlias = list[Gradient]
 
 
 def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
-    """Creates a single variable on the CPU, also in a strategy's scope or while tracing; a dataset can read it."""
+    """Creates a single variable on the CPU, also in a strategy's scope or while tracing.
+
+    A dataset can read it.
+    """
     return variable_on("CPU:0", value, dtype)
 
 
@@ -43,7 +46,10 @@ def copies_of(total: Gradient) -> list[tf.Tensor] | None:
 
 
 def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
-    """A tensor to all-gather, with a note of every rank's number of rows, which saves a message; a scalar if they are equal."""
+    """A tensor to all-gather, with a note of every rank's number of rows, which saves a message.
+
+    A scalar if they are equal.
+    """
     noted = tf.identity(tensor)
     noted.tfdist_lengths = lengths
     return noted
@@ -86,22 +92,37 @@ def merge_duplicates(value: Gradient) -> Gradient:
 
 def check_numbers(value: object) -> None:
     """Refuses to reduce booleans and strings."""
-    dtype: tf.DType = getattr(value.values[0] if isinstance(value, tf.distribute.DistributedValues) else value, "dtype", None)
+    dtype: tf.DType = getattr(
+        value.values[0] if isinstance(value, tf.distribute.DistributedValues) else value,
+        "dtype",
+        None,
+    )
     if dtype in (tf.bool, tf.string):
-        raise ArgumentTypeError("Replicas can sum numbers only: cast booleans to integers, and `gather` strings.", dtype=dtype.name)
+        raise ArgumentTypeError(
+            "Replicas can sum numbers only: cast booleans to integers, and `gather` strings.",
+            dtype=dtype.name,
+        )
 
 
 def mean(total: Gradient, count: int) -> Gradient:
     """Divides a sum by its count; integers give a float, as in TensorFlow on one process."""
-    return scale(total, 1 / count) if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating else total / count
+    return (
+        scale(total, 1 / count)
+        if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating
+        else total / count
+    )
 
 
 def gather_strings(
-    strings: tf.Tensor, gather: Callable[[tf.Tensor], tf.Tensor], longest: Callable[[tf.Tensor], tf.Tensor]
+    strings: tf.Tensor,
+    gather: Callable[[tf.Tensor], tf.Tensor],
+    longest: Callable[[tf.Tensor], tf.Tensor],
 ) -> tf.Tensor:
     """All-gathers strings as bytes, padded with zeros to the longest of all ranks."""
     lengths = tf.strings.length(strings)
-    width = longest(tf.cast(tf.reduce_max(tf.concat([[1], tf.reshape(lengths, [-1])], 0)), tf.int64))
+    width = longest(
+        tf.cast(tf.reduce_max(tf.concat([[1], tf.reshape(lengths, [-1])], 0)), tf.int64)
+    )
     characters = gather(tf.io.decode_raw(strings, tf.uint8, fixed_length=tf.cast(width, tf.int32)))
     lengths = gather(lengths)
     table = tf.constant([bytes([character]) for character in range(256)])

@@ -25,10 +25,16 @@ def compression_of(given: str | PowerSGD | None) -> str | PowerSGD:
         return given
     given, names = given or "none", [*COMPRESSORS, "powersgd"]
     if given not in names:
-        raise InvalidArgumentError(f"`compression` must be one of {names}, or a PowerSGD.", compression=given)
+        raise InvalidArgumentError(
+            f"`compression` must be one of {names}, or a PowerSGD.", compression=given
+        )
     return PowerSGD() if given == "powersgd" else given
 
 
 def config_of(compression: str | PowerSGD) -> str | dict[str, object]:
     """The configuration that must be equal on all ranks."""
-    return compression if isinstance(compression, str) else {"class": "PowerSGD", **compression.get_config()}
+    return (
+        compression
+        if isinstance(compression, str)
+        else {"class": "PowerSGD", **compression.get_config()}
+    )

@@ -13,13 +13,16 @@ class Compressor(abc.ABC):
     y    = decode(wire, n)        y approximates x; each row is encoded independently
     ```
 
-    To add one, subclass this in a new file, and register it in `COMPRESSORS` of `tfdist/compression/__init__.py`.
+    To add one, subclass this in a new file, and register it in `COMPRESSORS` of
+    `tfdist/compression/__init__.py`.
 
     Attributes:
         name: Its value of `compression=`, such as "fp16".
-        divide_first: Whether values are divided by the number of ranks before encoding, and the sum is multiplied afterwards,
-            so that the sum cannot overflow the wire's dtype where the mean does not.
-        keeps_error: Whether to use error feedback: each rank adds its compression error to what it sends next.
+        divide_first: Whether values are divided by the number of ranks before encoding, and the sum
+            is multiplied afterwards, so that the sum cannot overflow the wire's dtype where the
+            mean does not.
+        keeps_error: Whether to use error feedback: each rank adds its compression error to what it
+            sends next.
     """
 
     name: str

@@ -12,8 +12,9 @@ class CastCompressor(Compressor):
     g_r / p  --cast-->  wire  --cast-->  sum over ranks in float32  --cast-->  wire  --cast-->  * p
     ```
 
-    With "fp16", a magnitude above 65504 times the ranks becomes infinite, and one below 6e-8 times the ranks zero: scale the loss.
-    "bf16" has the range of float32 and 8 bits of precision. NaN and infinity are kept. "none" is the identity.
+    With "fp16", a magnitude above 65504 times the ranks becomes infinite, and one below 6e-8 times
+    the ranks zero: scale the loss. "bf16" has the range of float32 and 8 bits of precision. NaN and
+    infinity are kept. "none" is the identity.
 
     Example:
         >>> compressor = CastCompressor("bf16", tf.bfloat16)
@@ -21,8 +22,9 @@ class CastCompressor(Compressor):
         [[1.0, 3.140625]]
 
     Reference:
-        Goyal et al. 2017, arXiv 1706.02677, and Jia et al. 2018, arXiv 1807.11205, sum in half precision; here sums are in
-        float32, since Gloo adds halves in software, and rounding once is more exact than rounding in every round.
+        Goyal et al. 2017, arXiv 1706.02677, and Jia et al. 2018, arXiv 1807.11205, sum in half
+        precision; here sums are in float32, since Gloo adds halves in software, and rounding once
+        is more exact than rounding in every round.
     """
 
     def __init__(self, name: str, dtype: tf.DType) -> None:

@@ -26,7 +26,8 @@ class Int8Compressor(Compressor):
         [[126.0, -3.0, inf, 0.0]]
 
     Reference:
-        Seide et al. 2014, "1-bit stochastic gradient descent", section 3, for error feedback. Here eight bits, scaled by row.
+        Seide et al. 2014, "1-bit stochastic gradient descent", section 3, for error feedback. Here
+        eight bits, scaled by row.
     """
 
     name = "int8"

@@ -9,7 +9,8 @@ from tfdist.arguments import check_number
 
 @dataclasses.dataclass(frozen=True)
 class PowerSGD:
-    """Low-rank gradient compression with error feedback: sends each matrix's product with a few directions.
+    """Low-rank gradient compression with error feedback: sends each matrix's product with a few
+    directions.
 
     ```
     each rank   M = g + e                       g: its gradient (n x m)       e: its residual
@@ -20,15 +21,18 @@ class PowerSGD:
     each rank   e = M - P P' M
     ```
 
-    Two all-reduces of r (n + m) values in total replace one of n m. Vectors and small matrices are sent whole with the first.
-    A convolution kernel is a matrix with a column for each filter.
+    Two all-reduces of r (n + m) values in total replace one of n m. Vectors and small matrices are
+    sent whole with the first. A convolution kernel is a matrix with a column for each filter.
 
     Args:
         rank: r, 1 or more. Defaults to 2.
         start_step: The first step whose gradients are compressed. Defaults to 0.
-        warm_start: Whether Q is reused from the previous step, instead of drawn at random. Defaults to `True`.
-        error_feedback: Whether the residual e is added to the next gradient, instead of dropped. Defaults to `True`.
-        min_ratio: How many times smaller a matrix must become to be compressed, 1 or more. Defaults to 2.
+        warm_start: Whether Q is reused from the previous step, instead of drawn at random. Defaults
+            to `True`.
+        error_feedback: Whether the residual e is added to the next gradient, instead of dropped.
+            Defaults to `True`.
+        min_ratio: How many times smaller a matrix must become to be compressed, 1 or more. Defaults
+            to 2.
 
     Raises:
         InvalidArgumentError: If a number is outside its range.
@@ -37,8 +41,9 @@ class PowerSGD:
         >>> strategy = tfdist.HierarchicalStrategy(compression=tfdist.compression.PowerSGD(rank=4))
 
     Reference:
-        Vogels et al. 2019, arXiv 1905.13727, algorithms 1 and 2. There Q is not orthogonalised before it is used again, and its
-        length grows like the square of the gradient's. PyTorch's hook begins after 1,000 steps, and has rank 1.
+        Vogels et al. 2019, arXiv 1905.13727, algorithms 1 and 2. There Q is not orthogonalised
+        before it is used again, and its length grows like the square of the gradient's. PyTorch's
+        hook begins after 1,000 steps, and has rank 1.
     """
 
     rank: int = 2
@@ -49,7 +54,12 @@ class PowerSGD:
 
     def __post_init__(self) -> None:
         check_number("rank", self.rank, lambda r: r >= 1 and r == int(r), "an integer of 1 or more")
-        check_number("start_step", self.start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")
+        check_number(
+            "start_step",
+            self.start_step,
+            lambda n: n >= 0 and n == int(n),
+            "a number of steps, 0 or more",
+        )
         check_number("min_ratio", self.min_ratio, lambda ratio: ratio >= 1, "a number of 1 or more")
 
     def matrix_shape(self, shape: Sequence[int]) -> tuple[int, int] | None:

@@ -7,11 +7,15 @@ from collections.abc import Sequence
 from tfdist._compat.keras_version import keras_module
 from tfdist._compat.patches import Patch, patch
 
-# Process-wide, as the module is that it replaces; `shuffle` is that of the `BatchOrder` installed last.
+# Process-wide, as the module is that it replaces; `shuffle` is that of the `BatchOrder` installed
+# last.
 _random = types.SimpleNamespace(Random=random.Random, shuffle=random.shuffle)
 
 
-@patch("Keras 3.15 shuffles the batches of a PyDataset with Python's global generator, and offers no way to restore the order.")
+@patch(
+    "Keras 3.15 shuffles the batches of a PyDataset with Python's global generator, and offers "
+    "no way to restore the order."
+)
 def _patch_batch_shuffle(patch: Patch) -> None:
     patch.set(keras_module("src.trainers.data_adapters.py_dataset_adapter"), "random", _random)
 
@@ -19,11 +23,12 @@ def _patch_batch_shuffle(patch: Patch) -> None:
 class BatchOrder:
     """Records and replays the shuffles of Keras's `PyDataset` adapter.
 
-    Keras 3.15 draws the order from Python's global generator, whose state has moved on by the time of a checkpoint. Keras 3.16
-    derives it from the epoch, and never calls `shuffle` here.
+    Keras 3.15 draws the order from Python's global generator, whose state has moved on by the time
+    of a checkpoint. Keras 3.16 derives it from the epoch, and never calls `shuffle` here.
 
     Attributes:
-        current: The indices of the batches in the pass that is being read; empty if they are not shuffled in this way.
+        current: The indices of the batches in the pass that is being read; empty if they are not
+            shuffled in this way.
         replay: Those to use for the next pass, instead of drawing them.
     """
 

@@ -1,4 +1,6 @@
-"""The batch source: what one rank reads in the steps of a Keras method or a custom training loop."""
+"""The batch source: what one rank reads in the steps of a Keras method or a custom training
+loop.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +26,12 @@ whole batches          a batch that the step shards itself
 class BatchSource(Protocol):
     """The input of a `RankDataset`. Subclass it to inherit the defaults.
 
-    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput` and the clients of federated averaging.
+    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput` and the clients of federated
+    averaging.
 
     Attributes:
-        whole: The dataset that all ranks have in common, if there is one; it explains a mismatch of fingerprints.
+        whole: The dataset that all ranks have in common, if there is one; it explains a mismatch of
+            fingerprints.
         is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
     """
 
@@ -69,5 +73,7 @@ class BatchSource(Protocol):
         """The same source without its first steps, to resume within an epoch."""
 
     def batch_like(self, *, may_read: bool) -> object:
-        """Specs or tensors to build a model from; `may_read` allows reading a batch where shapes are unknown."""
+        """Specs or tensors to build a model from; `may_read` allows reading a batch where shapes
+        are unknown.
+        """
         return self.dataset.element_spec

@@ -9,10 +9,14 @@ from tfdist.errors import UnsupportedError
 
 _Batch = TypeVar("_Batch")
 Padding = tuple[tuple[object, tuple[int, ...]], ...]
-"""For each component of a batch: its padding value, and the axes that are padded to the longest sample. Empty for no padding."""
+"""For each component of a batch: its padding value, and the axes that are padded to the longest
+sample. Empty for no padding.
+"""
 
 
-def shard_bounds(size: int | tf.Tensor, replica: int, num_replicas: int) -> tuple[int | tf.Tensor, int | tf.Tensor]:
+def shard_bounds(
+    size: int | tf.Tensor, replica: int, num_replicas: int
+) -> tuple[int | tf.Tensor, int | tf.Tensor]:
     """The start and the (exclusive) end of one replica's shard of a batch.
 
     ```
@@ -21,8 +25,8 @@ def shard_bounds(size: int | tf.Tensor, replica: int, num_replicas: int) -> tupl
     samples  0-2  3-5  6-7  8-9          samples   0   1   2   -        replica 3 gets none
     ```
 
-    Shards differ by at most one sample, and no sample is dropped or repeated. The first replicas take the remainder, so that no
-    shard of a smaller batch is larger.
+    Shards differ by at most one sample, and no sample is dropped or repeated. The first replicas
+    take the remainder, so that no shard of a smaller batch is larger.
 
     Example:
         >>> [shard_bounds(10, replica, 4) for replica in range(4)]
@@ -30,26 +34,42 @@ def shard_bounds(size: int | tf.Tensor, replica: int, num_replicas: int) -> tupl
     """
     each, over = size // num_replicas, size % num_replicas
     # The second term is min(number, over), written so that either may be a tensor.
-    first, end = (number * each + (number + over - abs(number - over)) // 2 for number in (replica, replica + 1))
+    first, end = (
+        number * each + (number + over - abs(number - over)) // 2
+        for number in (replica, replica + 1)
+    )
     return first, end
 
 
-def local_batch_size(size: int | tf.Tensor, replicas: Sequence[int], num_replicas: int) -> int | tf.Tensor:
+def local_batch_size(
+    size: int | tf.Tensor, replicas: Sequence[int], num_replicas: int
+) -> int | tf.Tensor:
     """How many samples of a global batch belong to some replicas."""
-    return sum(end - start for start, end in (shard_bounds(size, replica, num_replicas) for replica in replicas))
+    return sum(
+        end - start
+        for start, end in (shard_bounds(size, replica, num_replicas) for replica in replicas)
+    )
 
 
 def take_shard(batch: _Batch, replica: int | tf.Tensor, num_replicas: int | tf.Tensor) -> _Batch:
-    """One replica's shard of a batch. Each component is sharded by its own length: zipped datasets may differ in batch size."""
+    """One replica's shard of a batch.
+
+    Each component is sharded by its own length: zipped datasets may differ in batch size.
+    """
     if count_samples(batch) is None:
         raise UnsupportedError(
-            "A dataset must be batched before several replicas train on it, but its elements have no batch dimension.",
+            "A dataset must be batched before several replicas train on it, but its elements "
+            "have no batch dimension.",
             element_shapes=tf.nest.map_structure(lambda part: getattr(part, "shape", part), batch),
         )
 
     def take(component: object) -> object:
         size = count_samples(component)
-        return component if size is None else slice_batch(component, *shard_bounds(size, replica, num_replicas))
+        return (
+            component
+            if size is None
+            else slice_batch(component, *shard_bounds(size, replica, num_replicas))
+        )
 
     return tf.nest.map_structure(take, batch)
 
@@ -68,14 +88,17 @@ def slice_batch(batch: _Batch, start: int | tf.Tensor, end: int | tf.Tensor) -> 
 
 
 def count_samples(batch: object) -> tf.Tensor:
-    """The batch size as an int64 tensor: the length of the first component that has a batch dimension. None if none has."""
+    """The batch size as an int64 tensor: the length of the first component that has a batch
+    dimension. None if none has.
+    """
     for component in tf.nest.flatten(batch):
         if isinstance(component, tf.SparseTensor):
             return component.dense_shape[0]
         if isinstance(component, tf.RaggedTensor):
             return component.nrows(tf.int64)
         if _has_batch_axis(component):
-            # A constant where the size is static: TensorFlow does not fold an element of `tf.shape`.
+            # A constant where the size is static: TensorFlow does not fold an element of
+            # `tf.shape`.
             shape = tf.shape(component, tf.int64) if component.shape[0] is None else None
             with tf.device("CPU:0"):  # where TensorFlow keeps the shape of a GPU's tensor too
                 return tf.constant(component.shape[0], tf.int64) if shape is None else shape[0]
@@ -84,7 +107,9 @@ def count_samples(batch: object) -> tf.Tensor:
 
 def static_count(batch: object) -> int | None:
     """What the static shapes show of `count_samples`."""
-    return next((component.shape[0] for component in tf.nest.flatten(batch) if is_batched(component)), None)
+    return next(
+        (component.shape[0] for component in tf.nest.flatten(batch) if is_batched(component)), None
+    )
 
 
 def is_nonempty(batch: object) -> bool:
@@ -98,9 +123,14 @@ def is_batched(component: object) -> bool:
 
 
 def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
-    """At most so many rows of a dense, ragged or sparse tensor; a number that the host has is not copied to a GPU."""
+    """At most so many rows of a dense, ragged or sparse tensor.
+
+    A number that the host has is not copied to a GPU.
+    """
     if not isinstance(component, tf.Tensor):
-        return slice_batch(component, 0, tf.minimum(tf.cast(rows, tf.int64), count_samples(component)))
+        return slice_batch(
+            component, 0, tf.minimum(tf.cast(rows, tf.int64), count_samples(component))
+        )
     with tf.device("CPU:0"):
         end = tf.reshape(tf.cast(rows, tf.int32), [1])
     first = tf.strided_slice(component, [0], end, [1])
@@ -133,17 +163,34 @@ def empty_like(spec: tf.TypeSpec) -> tf.Tensor | tf.RaggedTensor | tf.SparseTens
     return tf.sparse.from_dense(zeros) if isinstance(spec, tf.SparseTensorSpec) else zeros
 
 
-def pad_to_longest(shards: Sequence[_Batch], padding: Padding, longest: Callable[[tf.Tensor], tf.Tensor]) -> tuple[_Batch, ...]:
-    """Pads the shards of this rank's replicas, which have equal lengths, to the `longest` of all ranks."""
+def pad_to_longest(
+    shards: Sequence[_Batch], padding: Padding, longest: Callable[[tf.Tensor], tf.Tensor]
+) -> tuple[_Batch, ...]:
+    """Pads the shards of this rank's replicas, which have equal lengths, to the `longest` of all
+    ranks.
+    """
 
-    def pad(column: Sequence[tf.Tensor], value: object, axes: tuple[int, ...]) -> Sequence[tf.Tensor]:
+    def pad(
+        column: Sequence[tf.Tensor], value: object, axes: tuple[int, ...]
+    ) -> Sequence[tf.Tensor]:
         if not axes:
             return column
         shape = tf.shape(column[0], tf.int64)
-        missing = [longest(shape[axis]) - shape[axis] if axis in axes else 0 for axis in range(column[0].shape.rank)]
+        missing = [
+            longest(shape[axis]) - shape[axis] if axis in axes else 0
+            for axis in range(column[0].shape.rank)
+        ]
         after = tf.stack([tf.cast(each, tf.int64) for each in missing])
-        return [tf.pad(tensor, tf.stack([tf.zeros_like(after), after], 1), constant_values=value) for tensor in column]
+        return [
+            tf.pad(tensor, tf.stack([tf.zeros_like(after), after], 1), constant_values=value)
+            for tensor in column
+        ]
 
     columns = zip(*(tf.nest.flatten(shard) for shard in shards), strict=True)
-    padded = zip(*[pad(column, *how) for column, how in zip(columns, padding, strict=True)], strict=True)
-    return tuple(tf.nest.pack_sequence_as(shard, list(flat)) for shard, flat in zip(shards, padded, strict=True))
+    padded = zip(
+        *[pad(column, *how) for column, how in zip(columns, padding, strict=True)], strict=True
+    )
+    return tuple(
+        tf.nest.pack_sequence_as(shard, list(flat))
+        for shard, flat in zip(shards, padded, strict=True)
+    )

@@ -7,30 +7,54 @@ from collections.abc import Mapping, Sequence
 from tfdist.cluster.settings import differences
 
 NUMBER_BITS = 20
-"""The low bits of a fingerprint are the number of the batch; the others depend on all samples read so far."""
+"""The low bits of a fingerprint are the number of the batch.
 
-# The causes, in the order in which they are tried: first by a fact that differs between ranks, then by one that any rank has.
+The others depend on all samples read so far.
+"""
+
+# The causes, in the order in which they are tried: first by a fact that differs between ranks, then
+# by one that any rank has.
 _DIFFERENT = {
-    "shard": "it was split by `.shard`, and tfdist shards it again. Remove `.shard`, or declare the data as this rank's own: "
-    "options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF",
-    "shuffle seeds": "it is shuffled with a different seed on each rank. Create the strategy before the dataset, so that all "
-    "ranks draw the same seeds, or pass a seed: shuffle(..., seed=1), image_dataset_from_directory(..., seed=1)",
+    "shard": (
+        "it was split by `.shard`, and tfdist shards it again. Remove `.shard`, or declare the "
+        "data as this rank's own: options.experimental_distribute.auto_shard_policy = "
+        "tf.data.experimental.AutoShardPolicy.OFF"
+    ),
+    "shuffle seeds": (
+        "it is shuffled with a different seed on each rank. Create the strategy before the "
+        "dataset, so that all ranks draw the same seeds, or pass a seed: shuffle(..., seed=1), "
+        "image_dataset_from_directory(..., seed=1)"
+    ),
     "files, sorted": "the files differ. Check that they were copied to every host",
-    "files": "the files are listed in a different order. Sort the list: sorted(os.listdir(...)), list_files(..., shuffle=False)",
-    "cores": "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., cycle_length=16)",
+    "files": (
+        "the files are listed in a different order. Sort the list: sorted(os.listdir(...)), "
+        "list_files(..., shuffle=False)"
+    ),
+    "cores": (
+        "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., "
+        "cycle_length=16)"
+    ),
     "elements": "its length differs between ranks. Check that the files were copied to every host",
 }
 _PRESENT = {
-    "not in order": "it is read with deterministic=False, so its order depends on timing. Remove that, or pass deterministic=True",
-    "Python": "it comes from Python code that yields different samples on each rank. Seed that code, sort what it lists, and "
-    "do not iterate over sets",
-    "drawn in parallel": "functions draw random numbers in parallel, in any order. Remove num_parallel_calls, seed each sample "
-    'with tfdist.data.augment, or allow samples to differ: check_input="off"',
+    "not in order": (
+        "it is read with deterministic=False, so its order depends on timing. Remove that, or "
+        "pass deterministic=True"
+    ),
+    "Python": (
+        "it comes from Python code that yields different samples on each rank. Seed that code, "
+        "sort what it lists, and do not iterate over sets"
+    ),
+    "drawn in parallel": (
+        "functions draw random numbers in parallel, in any order. Remove num_parallel_calls, "
+        "seed each sample "
+        'with tfdist.data.augment, or allow samples to differ: check_input="off"'
+    ),
 }
 _ELSE = (
-    "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own shard. Create the strategy before "
-    "them, so that all ranks draw the same random numbers, and seed your own generators identically on all ranks: "
-    "np.random.default_rng(0)"
+    "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own "
+    "shard. Create the strategy before them, so that all ranks draw the same random numbers, and "
+    "seed your own generators identically on all ranks: np.random.default_rng(0)"
 )
 _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 
@@ -38,7 +62,8 @@ _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str:
     """Says which ranks have read different data, and how to fix it.
 
-    Each rank gives the fingerprint of all that it has read, 0 if nothing, and `facts_of` its dataset as JSON.
+    Each rank gives the fingerprint of all that it has read, 0 if nothing, and `facts_of` its
+    dataset as JSON.
     """
     ranks: dict[int, list[int]] = {}
     for rank, fingerprint in enumerate(fingerprints):
@@ -47,8 +72,9 @@ def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str
     batch = min(fingerprint % 2**NUMBER_BITS for fingerprint in ranks)
     groups = " and ".join("rank " + ", ".join(map(str, group)) for group in ranks.values())
     return (
-        "All ranks must read the same samples in the same order, since each takes its shard of each batch. Received: different "
-        f"samples on {groups}, seen at batch {batch} of the dataset. Most likely {likely_cause(list(map(json.loads, facts)))}."
+        "All ranks must read the same samples in the same order, since each takes its shard of "
+        f"each batch. Received: different samples on {groups}, seen at batch {batch} of the "
+        f"dataset. Most likely {likely_cause(list(map(json.loads, facts)))}."
     )
 
 
@@ -59,12 +85,18 @@ def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
             if name == "shard" or "files" in name:  # fingerprints of files mean nothing to a reader
                 return cause
             return f"{cause} ({'; '.join(differences([{name: each.get(name)} for each in facts]))})"
-    return next((cause for name, cause in _PRESENT.items() if any(each.get(name) for each in facts)), _ELSE)
+    return next(
+        (cause for name, cause in _PRESENT.items() if any(each.get(name) for each in facts)), _ELSE
+    )
 
 
 def reads_data(message: str) -> bool:
     """Whether a TensorFlow error comes from a dataset iterator, and has not been explained yet."""
-    return "IteratorGetNext" in message and "RankMismatchError" not in message and "cannot read batch" not in message
+    return (
+        "IteratorGetNext" in message
+        and "RankMismatchError" not in message
+        and "cannot read batch" not in message
+    )
 
 
 def reason_of(message: str) -> str:
@@ -75,4 +107,6 @@ def reason_of(message: str) -> str:
         'assertion failed: [a]'
     """
     lines = re.sub(r"\{\{.*?\}\} ?", "", message).splitlines()
-    return " ".join(line for line in lines if line and not line.startswith(_NOT_THE_REASON)) or message
+    return (
+        " ".join(line for line in lines if line and not line.startswith(_NOT_THE_REASON)) or message
+    )

@@ -1,7 +1,8 @@
 """The dummy sample on which a replica computes when its shard is empty.
 
-Many kernels fail on a batch of no samples, and others on invented values, such as a sequence that is all padding. So the dummy
-is a copy of another replica's sample wherever one can be had. `tfdist.step.empty_shards` discards what is computed from it.
+Many kernels fail on a batch of no samples, and others on invented values, such as a sequence that
+is all padding. So the dummy is a copy of another replica's sample wherever one can be had.
+`tfdist.step.empty_shards` discards what is computed from it.
 """
 
 import base64
@@ -24,23 +25,33 @@ _Batch = TypeVar("_Batch")
 class DummySamples:
     """Passes a sample from a replica that has one to those that have none.
 
-    The sample travels through host memory and the control plane, and only in the steps that need it.
+    The sample travels through host memory and the control plane, and only in the steps that need
+    it.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self._sample: list[np.ndarray] = []
 
-    def offer(self, shard: object, device: str, *, to_ranks: tf.Tensor | bool, to_devices: tf.Tensor | bool = False) -> tf.Tensor:
+    def offer(
+        self,
+        shard: object,
+        device: str,
+        *,
+        to_ranks: tf.Tensor | bool,
+        to_devices: tf.Tensor | bool = False,
+    ) -> tf.Tensor:
         """Makes the first sample of a shard the dummy; returns a tensor for `fill` to wait for.
 
         Args:
             shard: That of this rank's first replica, which may be empty.
             device: Where it is.
-            to_ranks: Whether all ranks take the sample of the first one that has any; must be equal on all ranks.
+            to_ranks: Whether all ranks take the sample of the first one that has any; must be equal
+                on all ranks.
             to_devices: Whether another replica of this rank needs it.
         """
-        with outside_xla(), tf.device(device):  # measured on the host, the whole shard would be copied there
+        # Measured on the host, the whole shard would be copied there.
+        with outside_xla(), tf.device(device):
             count = count_samples(shard)
         with outside_xla(), tf.device("CPU:0"):
             is_needed = tf.logical_or(to_ranks, to_devices)
@@ -51,13 +62,21 @@ class DummySamples:
                     sample.append(first_rows(component, rows))
             arguments = [to_ranks, rows, *tf.nest.flatten(sample, expand_composites=True)]
             return self._group.between_collectives(
-                lambda: tf.cond(is_needed, lambda: tf.numpy_function(self._store, arguments, tf.bool), lambda: tf.constant(False))
+                lambda: tf.cond(
+                    is_needed,
+                    lambda: tf.numpy_function(self._store, arguments, tf.bool),
+                    lambda: tf.constant(False),
+                )
             )
 
     def _store(self, to_ranks: np.ndarray, rows: np.ndarray, *arrays: np.ndarray) -> np.ndarray:
         sample = [np.array(array) for array in arrays] if rows else []
         if to_ranks:
-            sample = _decode(self._group.first_text(_encode(sample), "share a sample with replicas that have none"))
+            sample = _decode(
+                self._group.first_text(
+                    _encode(sample), "share a sample with replicas that have none"
+                )
+            )
         if sample:  # else the iterator of per-rank data has left one for this step
             self._sample = sample
         return np.array(True)
@@ -65,28 +84,45 @@ class DummySamples:
     def fill(self, shard: _Batch, device: str, is_empty: tf.Tensor, offered: tf.Tensor) -> _Batch:
         """The shard, or the dummy if it is empty.
 
-        If no sample was offered, a shard for which `is_numeric` holds gets one of ones, and any other stays empty.
+        If no sample was offered, a shard for which `is_numeric` holds gets one of ones, and any
+        other stays empty.
         """
         components = _batched(shard)
         is_static = components[0].shape[0] == 0
-        # A shard on a GPU stays there: the host decides only on the zero or one rows to append to it.
+        # A shard on a GPU stays there: the host decides only on the zero or one rows to append to
+        # it.
         appends = [_is_on_gpu(component, device) and not is_static for component in components]
         with outside_xla():
             with tf.device(device):
-                on_host = [first_rows(part, 0) if append else part for part, append in zip(components, appends, strict=True)]
+                on_host = [
+                    first_rows(part, 0) if append else part
+                    for part, append in zip(components, appends, strict=True)
+                ]
             with tf.device("CPU:0"):
-                dummy = functools.partial(self._dummy, on_host, offered, 1 if is_static and is_numeric(shard) else None)
+                dummy = functools.partial(
+                    self._dummy, on_host, offered, 1 if is_static and is_numeric(shard) else None
+                )
                 chosen = dummy() if is_static else tf.cond(is_empty, dummy, lambda: on_host)
             with tf.device(device):
                 triples = zip(components, chosen, appends, strict=True)
-                filled = iter([_append(own, new) if append else new for own, new, append in triples])
-        return tf.nest.map_structure(lambda component: next(filled) if is_batched(component) else component, shard)
+                filled = iter(
+                    [_append(own, new) if append else new for own, new, append in triples]
+                )
+        return tf.nest.map_structure(
+            lambda component: next(filled) if is_batched(component) else component, shard
+        )
 
-    def _dummy(self, empty: list[Samples], offered: tf.Tensor, static_rows: int | None) -> list[Samples]:
+    def _dummy(
+        self, empty: list[Samples], offered: tf.Tensor, static_rows: int | None
+    ) -> list[Samples]:
         tensors = tf.nest.flatten(empty, expand_composites=True)
         load = functools.partial(self._load, is_numeric(empty))
         # Not stateful, or a replica that has samples would wait for the step's barrier.
-        loaded = tf.nest.flatten(tf.numpy_function(load, [offered, *tensors], [tensor.dtype for tensor in tensors], stateful=False))
+        loaded = tf.nest.flatten(
+            tf.numpy_function(
+                load, [offered, *tensors], [tensor.dtype for tensor in tensors], stateful=False
+            )
+        )
         for new, old in zip(loaded, tensors, strict=True):
             if old.shape.rank:
                 new.set_shape([static_rows, *(length or None for length in old.shape[1:])])
@@ -97,19 +133,29 @@ class DummySamples:
         if len(self._sample) == len(empty) and all(map(_fits, self._sample, empty)):
             return [array.copy() for array in self._sample]
         if may_invent:  # zeros would mean padding, or a length of 0
-            return [np.ones([1, *(length or 1 for length in array.shape[1:])], array.dtype) for array in empty]
+            return [
+                np.ones([1, *(length or 1 for length in array.shape[1:])], array.dtype)
+                for array in empty
+            ]
         return [array.copy() for array in empty]
 
 
 def is_numeric(batch: object) -> bool:
     """Whether all samples of a batch are dense tensors of numbers or booleans."""
-    return all(isinstance(part, tf.Tensor) and (part.dtype.is_numeric or part.dtype.is_bool) for part in _batched(batch))
+    return all(
+        isinstance(part, tf.Tensor) and (part.dtype.is_numeric or part.dtype.is_bool)
+        for part in _batched(batch)
+    )
 
 
 def can_copy(batch: object) -> bool:
-    """Whether a batch has samples, all of which NumPy can hold; variants and extension types cannot be copied."""
+    """Whether a batch has samples, all of which NumPy can hold; variants and extension types cannot
+    be copied.
+    """
     for component in tf.nest.flatten(batch):
-        if isinstance(component, tf.__internal__.CompositeTensor) and not isinstance(component, Samples | tf.experimental.Optional):
+        if isinstance(component, tf.__internal__.CompositeTensor) and not isinstance(
+            component, Samples | tf.experimental.Optional
+        ):
             return False
     components = _batched(batch)
     return bool(components) and all(component.dtype.is_numpy_compatible for component in components)
@@ -125,7 +171,9 @@ def _is_on_gpu(component: Samples, device: str) -> bool:
 
 
 def _append(own: tf.Tensor, rows: tf.Tensor) -> tf.Tensor:
-    """Concatenates; an empty batch of per-rank data has 0 for each unknown length, and takes those of the rows."""
+    """Concatenates; an empty batch of per-rank data has 0 for each unknown length, and takes those
+    of the rows.
+    """
     shape = own.shape
     if not shape[1:].is_fully_defined():
         own = tf.reshape(own, tf.concat([tf.shape(own)[:1], tf.shape(rows)[1:]], 0))
@@ -136,7 +184,9 @@ def _append(own: tf.Tensor, rows: tf.Tensor) -> tf.Tensor:
 
 
 def _rebuild(like: Samples, tensors: Iterator[tf.Tensor]) -> Samples:
-    """A component from the next flattened tensors, with the static shape of `like` but for the batch size."""
+    """A component from the next flattened tensors, with the static shape of `like` but for the
+    batch size.
+    """
     if isinstance(like, tf.Tensor):
         return next(tensors)
     shape = [None, *(length or None for length in like.shape[1:])] if like.shape.rank else None
@@ -144,19 +194,30 @@ def _rebuild(like: Samples, tensors: Iterator[tf.Tensor]) -> Samples:
         spec = tf.SparseTensorSpec(shape, like.dtype)
     else:
         spec = tf.RaggedTensorSpec(shape, like.dtype, like.ragged_rank, like.row_splits.dtype)
-    parts = [tf.ensure_shape(next(tensors), part.shape) for part in tf.nest.flatten(spec, expand_composites=True)]
+    parts = [
+        tf.ensure_shape(next(tensors), part.shape)
+        for part in tf.nest.flatten(spec, expand_composites=True)
+    ]
     return tf.nest.pack_sequence_as(spec, parts, expand_composites=True)
 
 
 def _fits(sample: np.ndarray, empty: np.ndarray) -> bool:
     if sample.dtype != empty.dtype or sample.ndim != empty.ndim:
         return False
-    return all(wanted in (0, length) for length, wanted in zip(sample.shape[1:], empty.shape[1:], strict=True))
+    return all(
+        wanted in (0, length)
+        for length, wanted in zip(sample.shape[1:], empty.shape[1:], strict=True)
+    )
 
 
 def _encode(arrays: Sequence[np.ndarray]) -> str:
-    return " ".join(base64.b64encode(tf.make_tensor_proto(array).SerializeToString()).decode() for array in arrays)
+    return " ".join(
+        base64.b64encode(tf.make_tensor_proto(array).SerializeToString()).decode()
+        for array in arrays
+    )
 
 
 def _decode(text: str) -> list[np.ndarray]:
-    return [tf.make_ndarray(TensorProto.FromString(base64.b64decode(word))) for word in text.split()]
+    return [
+        tf.make_ndarray(TensorProto.FromString(base64.b64decode(word))) for word in text.split()
+    ]

@@ -1,4 +1,7 @@
-"""Fingerprints of batches, by which ranks check that they have read the same data. All are int64 scalars."""
+"""Fingerprints of batches, by which ranks check that they have read the same data.
+
+All are int64 scalars.
+"""
 
 from typing import Literal
 
@@ -19,13 +22,15 @@ Coverage = Literal["start", "all", "labels"]
 def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
     """A fingerprint of the samples of a batch and of their order.
 
-    Floats are left out if the batch has other components: hosts may differ in their last bit. Of a file path only the name and the
-    folder count, or the name alone if all are in one folder: hosts may store the data in different places.
+    Floats are left out if the batch has other components: hosts may differ in their last bit. Of a
+    file path only the name and the folder count, or the name alone if all are in one folder: hosts
+    may store the data in different places.
 
     Args:
         batch: Nested tensors.
-        covers: "start" is the first 4 KiB of each sample, and the length of strings; "all" is everything. "labels" is integers and
-            strings with one value per sample, else such floats among the targets: the rest may be augmented at random.
+        covers: "start" is the first 4 KiB of each sample, and the length of strings; "all" is
+            everything. "labels" is integers and strings with one value per sample, else such floats
+            among the targets: the rest may be augmented at random.
     """
     if covers == "labels":
         tensors = [_if_one_per_sample(tensor) for tensor in _labels(batch)]
@@ -38,8 +43,16 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
 
 
 def has_labels(spec: object) -> bool:
-    """Whether `fingerprint_of` finds labels in batches of this spec, besides ragged lengths and sparse shapes."""
-    return bool(_labels(tf.nest.map_structure(lambda each: each if isinstance(each, tf.TensorSpec) else None, spec)))
+    """Whether `fingerprint_of` finds labels in batches of this spec, besides ragged lengths and
+    sparse shapes.
+    """
+    return bool(
+        _labels(
+            tf.nest.map_structure(
+                lambda each: each if isinstance(each, tf.TensorSpec) else None, spec
+            )
+        )
+    )
 
 
 def fingerprint_of_sample(sample: object) -> tf.Tensor:
@@ -58,13 +71,20 @@ def with_evenness(fingerprint: tf.Tensor, is_even: tf.Tensor) -> tf.Tensor:
 
 
 def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
-    """Puts the number of a batch into the low bits of a fingerprint; the result is positive, and not `EVEN`."""
+    """Puts the number of a batch into the low bits of a fingerprint.
+
+    The result is positive, and not `EVEN`.
+    """
     number = tf.bitwise.bitwise_and(tf.cast(number, tf.int64), _NUMBER)
     return tf.bitwise.bitwise_or(tf.bitwise.bitwise_and(fingerprint, _NOT_NUMBER), number)
 
 
-def accumulate(before: tf.Tensor, of_batch: tf.Tensor, shards: tuple[object, ...], check: str) -> tuple[tf.Tensor, object]:
-    """A step of `scan`: returns the fingerprint of all that was read so far, and an element of "fingerprinted shards"."""
+def accumulate(
+    before: tf.Tensor, of_batch: tf.Tensor, shards: tuple[object, ...], check: str
+) -> tuple[tf.Tensor, object]:
+    """A step of `scan`: returns the fingerprint of all that was read so far, and an element of
+    "fingerprinted shards".
+    """
     number = tf.bitwise.bitwise_and(before, _NUMBER) + 1
     running = numbered(joined([before, of_batch]), number) + tf.bitwise.bitwise_and(of_batch, EVEN)
     running = tf.zeros_like(running) if check == "off" else running
@@ -89,7 +109,11 @@ def _is_exact(tensor: tf.Tensor) -> bool:
 
 
 def _labels(batch: object) -> list[tf.Tensor]:
-    found = [tensor for tensor in _components(batch) if _is_exact(tensor) and _may_be_one_per_sample(tensor)]
+    found = [
+        tensor
+        for tensor in _components(batch)
+        if _is_exact(tensor) and _may_be_one_per_sample(tensor)
+    ]
     if found or not isinstance(batch, tuple) or len(batch) < 2:
         return found
     return [tensor for tensor in _components(batch[1]) if _may_be_one_per_sample(tensor)]
@@ -100,8 +124,13 @@ def _may_be_one_per_sample(tensor: tf.Tensor) -> bool:
 
 
 def _if_one_per_sample(tensor: tf.Tensor) -> tf.Tensor:
-    """Empty if a sample has several values. Of what Keras 2 reads from Python, that is known only at run time."""
-    return tf.reshape(tensor, [-1])[: tf.where(tf.size(tensor) == tf.shape(tensor)[0], tf.size(tensor), 0)]
+    """Empty if a sample has several values.
+
+    Of what Keras 2 reads from Python, that is known only at run time.
+    """
+    return tf.reshape(tensor, [-1])[
+        : tf.where(tf.size(tensor) == tf.shape(tensor)[0], tf.size(tensor), 0)
+    ]
 
 
 def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
@@ -110,9 +139,13 @@ def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
         names = tf.strings.regex_replace(start, _FOLDER, "")
         with_folders = tf.strings.regex_replace(start, _ABOVE_FOLDER, r"\2")
         folders = tf.strings.regex_replace(with_folders, "[^/]*$", "")
-        text = tf.where(tf.reduce_all(folders == tf.reshape(folders, [-1])[:1]), names, with_folders)
+        text = tf.where(
+            tf.reduce_all(folders == tf.reshape(folders, [-1])[:1]), names, with_folders
+        )
         length = tf.strings.length(tensor) - tf.strings.length(start) + tf.strings.length(text)
-        return tf.stack([tf.strings.to_hash_bucket_fast(text, tf.int64.max), tf.cast(length, tf.int64)])
+        return tf.stack(
+            [tf.strings.to_hash_bucket_fast(text, tf.int64.max), tf.cast(length, tf.int64)]
+        )
     size = tensor.shape[1:].num_elements() if tensor.shape.rank else 1
     if size is not None and size * tensor.dtype.size <= _SAMPLE_BYTES:
         return tensor
@@ -122,6 +155,10 @@ def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
 
 def _digest(tensor: tf.Tensor) -> tf.Tensor:
     """Eight bytes, as uint8."""
-    tensor = tf.strings.to_hash_bucket_fast(tensor, tf.int64.max) if tensor.dtype == tf.string else tensor
+    tensor = (
+        tf.strings.to_hash_bucket_fast(tensor, tf.int64.max)
+        if tensor.dtype == tf.string
+        else tensor
+    )
     tensor = tf.cast(tensor, tf.uint8) if tensor.dtype == tf.bool else tensor
     return tf.raw_ops.Fingerprint(data=tf.reshape(tensor, [1, -1]), method="farmhash64")[0]

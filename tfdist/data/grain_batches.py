@@ -1,4 +1,7 @@
-"""Partial reads of the batches of a grain dataset. Grain is optional and read by its private attributes, hence `Any`."""
+"""Partial reads of the batches of a grain dataset.
+
+Grain is optional and read by its private attributes, hence `Any`.
+"""
 
 import copy
 import dataclasses
@@ -8,7 +11,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 # These select or reorder batches without looking into them.
-_ORDER = ("RepeatMapDataset", "SliceMapDataset", "ShuffleMapDataset", "WindowShuffleMapDataset", "_WithSeedMapDataset")
+_ORDER = (
+    "RepeatMapDataset",
+    "SliceMapDataset",
+    "ShuffleMapDataset",
+    "WindowShuffleMapDataset",
+    "_WithSeedMapDataset",
+)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -20,7 +29,8 @@ class GrainBatches:
     indices: Callable[[int], Sequence[int]]  # of the samples of a batch
     fetch: Callable[[int], object]  # returns the transformed sample at an index
     collate: Callable[[Sequence[object]], object]
-    read: Callable[[Any], Iterable[object]]  # iterates over a `grain.MapDataset` with the user's read options
+    # Iterates over a `grain.MapDataset` with the user's read options.
+    read: Callable[[Any], Iterable[object]]
 
     @property
     def facts(self) -> dict[str, object]:
@@ -37,12 +47,15 @@ class GrainBatches:
         return self.collate([self.fetch(each) for each in self.indices(index)[start:stop]])
 
     def each(self, function: Callable[[int], object], start: int = 0) -> Iterable[object]:
-        """Maps a function over the batch indices, in the threads or processes that the user asked for."""
+        """Maps a function over the batch indices, in the threads or processes that the user asked
+        for.
+        """
         return self.read(sys.modules["grain"].MapDataset.range(start, self.length).map(function))
 
 
 def read_grain(given: object) -> GrainBatches | None:
-    """Analyzes how a `grain.MapDataset` or `grain.DataLoader` batches; None for anything but these forms.
+    """Analyzes how a `grain.MapDataset` or `grain.DataLoader` batches; None for anything but these
+    forms.
 
     ```
     MapDataset   source -> anything -> batch -> repeat, shuffle, slice
@@ -62,13 +75,20 @@ def _of_dataset(dataset: Any) -> GrainBatches | None:
         (batches,) = batches.parents
     if type(batches).__name__ != "BatchMapDataset" or batches._batch_fn is not _default_collate():
         return None
-    (samples,), size, length, count = batches.parents, batches._batch_size, len(batches), len(batches.parents[0])
+    (samples,), size, length, count = (
+        batches.parents,
+        batches._batch_size,
+        len(batches),
+        len(batches.parents[0]),
+    )
     order = sys.modules["grain"].MapDataset.range(length).map_with_index(lambda index, batch: index)
     for each in map(copy.copy, reversed(above)):  # the same selection, of batch indices
         each._parents, order = (order,), each
 
     def indices(index: int) -> range:
-        """The indices of an epoch continue those of the one before, which is how grain reshuffles."""
+        """The indices of an epoch continue those of the one before, which is how grain
+        reshuffles.
+        """
         epoch, batch = divmod(order[index], length)
         return range(epoch * count + batch * size, epoch * count + min((batch + 1) * size, count))
 
@@ -85,11 +105,20 @@ def _default_collate() -> Callable[[Sequence[object]], object]:
 
 
 def _of_loader(loader: Any) -> GrainBatches | None:
-    transforms, sampler, source = sys.modules["grain"].transforms, loader._sampler, loader._data_source
+    transforms, sampler, source = (
+        sys.modules["grain"].transforms,
+        loader._sampler,
+        loader._data_source,
+    )
     options, read_options = loader._multiprocessing_options, loader._read_options
     *maps, last = loader._operations or [None]
     is_known = all(isinstance(each, transforms.Map | transforms.RandomMap) for each in maps)
-    if not isinstance(last, transforms.Batch) or last.batch_fn or not is_known or not hasattr(sampler, "__len__"):
+    if (
+        not isinstance(last, transforms.Batch)
+        or last.batch_fn
+        or not is_known
+        or not hasattr(sampler, "__len__")
+    ):
         return None
     if loader._shard_options.shard_count > 1:  # already sharded
         return None
@@ -106,12 +135,20 @@ def _of_loader(loader: Any) -> GrainBatches | None:
         metadata = sampler[index]
         sample = source[metadata.record_key]
         for each in maps:
-            sample = each.map(sample) if isinstance(each, map_class) else each.random_map(sample, metadata.rng)
+            sample = (
+                each.map(sample)
+                if isinstance(each, map_class)
+                else each.random_map(sample, metadata.rng)
+            )
         return sample
 
     def read(batches: Any) -> Iterable[object]:
         return iter(batches.to_iter_dataset(read_options).mp_prefetch(options))
 
     rounded = math.floor if last.drop_remainder else math.ceil
-    length = sum(rounded(len(range(worker, count, workers)) / last.batch_size) for worker in range(workers))
-    return GrainBatches(length, [getattr(sampler, "_seed", None)], indices, fetch, _default_collate(), read)
+    length = sum(
+        rounded(len(range(worker, count, workers)) / last.batch_size) for worker in range(workers)
+    )
+    return GrainBatches(
+        length, [getattr(sampler, "_seed", None)], indices, fetch, _default_collate(), read
+    )

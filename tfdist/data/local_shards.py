@@ -13,29 +13,43 @@ from tfdist.data.batches import with_unknown_batch_size
 
 
 def layout_of(world: World) -> list[int]:
-    """What a rank's shards depend on: its first replica, the number of replicas, and that of ranks."""
+    """What a rank's shards depend on: its first replica, the number of replicas, and that of
+    ranks.
+    """
     return [world.first_replica, world.num_replicas, world.size]
 
 
 class PendingBatch:
-    """A global batch; `shards()` returns those of this rank's replicas among the ranks that there are then."""
+    """A global batch; `shards()` returns those of this rank's replicas among the ranks that there
+    are then.
+    """
 
     def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
         self.shards = shards
 
 
 class LocalShards(NamedTuple):
-    """Tells a step that its batch is sharded already. One trace serves shards of all sizes, so recovery does not retrace."""
+    """Tells a step that its batch is sharded already.
+
+    One trace serves shards of all sizes, so recovery does not retrace.
+    """
 
     shards: tuple[object, ...]
 
     @classmethod
     def of(cls, shards: Sequence[object]) -> LocalShards:
-        return cls(tf.nest.map_structure(lambda each: AnyBatchSize(each) if isinstance(each, tf.Tensor) else each, tuple(shards)))
+        return cls(
+            tf.nest.map_structure(
+                lambda each: AnyBatchSize(each) if isinstance(each, tf.Tensor) else each,
+                tuple(shards),
+            )
+        )
 
     def distributed(self) -> object:
         """The value that `Strategy.run` takes."""
-        shards = tf.nest.map_structure(lambda each: each.tensor if isinstance(each, AnyBatchSize) else each, self.shards)
+        shards = tf.nest.map_structure(
+            lambda each: each.tensor if isinstance(each, AnyBatchSize) else each, self.shards
+        )
         return distribute_utils.regroup(shards)
 
 
@@ -47,7 +61,9 @@ class AnyBatchSize(tf.__internal__.CompositeTensor):
 
     @property
     def _type_spec(self) -> _AnyBatchSizeSpec:
-        return _AnyBatchSizeSpec(with_unknown_batch_size(tf.TensorSpec(self.tensor.shape, self.tensor.dtype)))
+        return _AnyBatchSizeSpec(
+            with_unknown_batch_size(tf.TensorSpec(self.tensor.shape, self.tensor.dtype))
+        )
 
 
 class _AnyBatchSizeSpec(tf.TypeSpec):

@@ -18,7 +18,10 @@ FINGERPRINT_KEY, SHARDS_KEY = "tfdist_mark", "tfdist_parts"
 PLACE_KEY = "tfdist_place"
 """In an elastic job also: the index of the batch, followed by the layout for which it was read."""
 _EXTRA_READS = 0.05
-_CONTRACT = "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each rank reads its own shard."
+_CONTRACT = (
+    "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each "
+    "rank reads its own shard."
+)
 
 
 class PartialBatches(Protocol):
@@ -30,7 +33,8 @@ class PartialBatches(Protocol):
 
 
 class ShardReader:
-    """Reads this rank's shards of each batch, and now and then one sample that all ranks read and compare.
+    """Reads this rank's shards of each batch, and now and then one sample that all ranks read and
+    compare.
 
     ```
     2 ranks, batches of 16    batch 0       1     2     3
@@ -38,8 +42,8 @@ class ShardReader:
     rank 1                    0, 8-15       8-15  8-15  0, 8-15
     ```
 
-    It does not use TensorFlow's runtime, so that it works in the worker processes of Keras and grain. `origin` is whatever else
-    must be equal on all ranks, such as the seed of a shuffle.
+    It does not use TensorFlow's runtime, so that it works in the worker processes of Keras and
+    grain. `origin` is whatever else must be equal on all ranks, such as the seed of a shuffle.
     """
 
     def __init__(self, batches: PartialBatches, world: World, origin: str = "") -> None:
@@ -48,12 +52,18 @@ class ShardReader:
 
     def __getitem__(self, index: int) -> dict[str, object]:
         world, count = self.world, int(self._batches.num_rows(index))
-        shards = tuple(self.read(index, *shard_bounds(count, replica, world.num_replicas)) for replica in world.parts)
+        shards = tuple(
+            self.read(index, *shard_bounds(count, replica, world.num_replicas))
+            for replica in world.parts
+        )
         # All ranks read the first sample of so few batches that they read at most 5 % more.
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
-        fingerprint = _fingerprint([index, count, self._origin], compared) % EVEN + (count % world.num_replicas == 0) * EVEN
+        fingerprint = (
+            _fingerprint([index, count, self._origin], compared) % EVEN
+            + (count % world.num_replicas == 0) * EVEN
+        )
         place = {PLACE_KEY: np.array([index, *layout_of(world)])} if world.is_elastic else {}
         return {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards, **place}
 
@@ -63,14 +73,22 @@ class ShardReader:
         return self[index]
 
     def probe(self) -> None:
-        """Reads one sample twice: if it is not augmented at random, whole samples are compared from now on, not only labels."""
+        """Reads one sample twice: if it is not augmented at random, whole samples are compared from
+        now on, not only labels.
+        """
         second = self.read(0, 1, 2) if self._batches.num_rows(0) > 1 else None
         if second is None or not _is_same(second, self.read(0, 1, 2)):
             return
-        # Part of every fingerprint, so that ranks whose files are in another order find out at the first step.
+        # Part of every fingerprint, so that ranks whose files are in another order find out at the
+        # first step.
         self._is_deterministic, self._origin = True, f"{self._origin} {_fingerprint([], second)}"
         if not _is_same(second, tf.nest.map_structure(lambda array: array[1:], self.read(0, 0, 2))):
-            raise UnsupportedError(f"{_CONTRACT} The sample differs from the second of rows(0, 0, 2).", index=0, start=1, stop=2)
+            raise UnsupportedError(
+                f"{_CONTRACT} The sample differs from the second of rows(0, 0, 2).",
+                index=0,
+                start=1,
+                stop=2,
+            )
 
     def read(self, index: int, start: int, stop: int) -> object:
         """A slice of a batch, in the structure that Keras takes."""
@@ -80,7 +98,9 @@ class ShardReader:
         returned = len(tf.nest.flatten(samples)[0])
         if returned != stop - start:
             dataset = type(self._batches).__name__
-            raise UnsupportedError(_CONTRACT, dataset=dataset, index=index, start=start, stop=stop, returned=returned)
+            raise UnsupportedError(
+                _CONTRACT, dataset=dataset, index=index, start=start, stop=stop, returned=returned
+            )
         return samples
 
 
@@ -102,12 +122,19 @@ def _without_lists(batch: object) -> object:
 
 
 def _is_same(one: object, other: object) -> bool:
-    return all(np.array_equal(*pair) for pair in zip(tf.nest.flatten(one), tf.nest.flatten(other), strict=True))
+    return all(
+        np.array_equal(*pair)
+        for pair in zip(tf.nest.flatten(one), tf.nest.flatten(other), strict=True)
+    )
 
 
 def _labels(sample: object) -> list[np.ndarray]:
     """As "labels" of `fingerprint_of`, in NumPy."""
-    exact = [array for array in map(np.asarray, tf.nest.flatten(sample)) if array.size == 1 and array.dtype.kind in "biuOSU"]
+    exact = [
+        array
+        for array in map(np.asarray, tf.nest.flatten(sample))
+        if array.size == 1 and array.dtype.kind in "biuOSU"
+    ]
     if exact or not isinstance(sample, tuple) or len(sample) < 2:
         return exact
     return [array for array in map(np.asarray, tf.nest.flatten(sample[1])) if array.size == 1]

@@ -1,4 +1,6 @@
-"""The sharding plan of an input pipeline: which transformations a rank applies to its own samples only."""
+"""The sharding plan of an input pipeline: which transformations a rank applies to its own samples
+only.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,19 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 BATCHES = ("batch", "padded_batch", "ragged_batch", "rampable")
-# These select or reorder elements without looking into them; `unbatch` only where it undoes `batch`.
-ORDER = ("shuffle", "take", "skip", "repeat", "shard", "prefetch", "options", "assert_cardinality", "unbatch")
+# These select or reorder elements without looking into them; `unbatch` only where it undoes
+# `batch`.
+ORDER = (
+    "shuffle",
+    "take",
+    "skip",
+    "repeat",
+    "shard",
+    "prefetch",
+    "options",
+    "assert_cardinality",
+    "unbatch",
+)
 # The advice for a reason that contains the key.
 _INSTEAD = {
     "modifies state": "put the layer into the model, or use tfdist.data.augment",
@@ -27,7 +40,10 @@ _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
 
 Scope = Literal["global", "unmapped", "local"]
-"""What a rank applies a transformation to: all samples; all samples, before the upstream `map`; or its own samples."""
+"""What a rank applies a transformation to: all samples.
+
+All samples, before the upstream `map`; or its own samples.
+"""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -36,9 +52,12 @@ class Node:
 
     kind: str  # such as "map"
     inputs: tuple[Node, ...] = ()
-    why_global: Callable[[], str] = lambda: ""  # why it needs all samples, or a whole batch; called once, and only if it matters
-    element_bytes: int | None = 0  # None if elements differ in shape, so that they cannot be batched
-    dataset: Any = None  # the `tf.data.Dataset` that it creates; this module does not import TensorFlow
+    # Why it needs all samples, or a whole batch; called once, and only if it matters.
+    why_global: Callable[[], str] = lambda: ""
+    # None if elements differ in shape, so that they cannot be batched.
+    element_bytes: int | None = 0
+    # The `tf.data.Dataset` that it creates; this module does not import TensorFlow.
+    dataset: Any = None
 
     def walk(self) -> Iterator[Node]:
         """This node and all upstream of it."""
@@ -64,7 +83,11 @@ class ShardingPlan:
 
     def global_nodes(self) -> list[Node]:
         """The last transformations that are applied to all samples, as they were written."""
-        return [self.node] if self.scope == "global" else [node for plan in self.inputs for node in plan.global_nodes()]
+        return (
+            [self.node]
+            if self.scope == "global"
+            else [node for plan in self.inputs for node in plan.global_nodes()]
+        )
 
     @property
     def reasons(self) -> list[str]:
@@ -91,8 +114,8 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
                                      take shard -> map(decode) -> batch        on each rank, for its own
     ```
 
-    A map commutes with what only selects or reorders elements. The search ends at the first transformation that needs all samples.
-    If no map can be sharded, everything is global.
+    A map commutes with what only selects or reorders elements. The search ends at the first
+    transformation that needs all samples. If no map can be sharded, everything is global.
     """
     plan = _of_batches(dataset)
     return plan if plan.is_sharded else _all_global(plan)
@@ -101,8 +124,14 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
 def with_global_batch_caches(node: Node) -> Node:
     """The same pipeline for an elastic job, where cached shards would become stale."""
     if node.kind == "cache":
-        return dataclasses.replace(node, why_global=lambda: "cached batches must fit any number of ranks")
-    return node if node.kind in BATCHES else dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
+        return dataclasses.replace(
+            node, why_global=lambda: "cached batches must fit any number of ranks"
+        )
+    return (
+        node
+        if node.kind in BATCHES
+        else dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
+    )
 
 
 def _all_global(plan: ShardingPlan) -> ShardingPlan:
@@ -110,7 +139,9 @@ def _all_global(plan: ShardingPlan) -> ShardingPlan:
 
 
 def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
-    """`is_end`: whether nothing downstream looks into the batches, so that they can be padded later."""
+    """`is_end`: whether nothing downstream looks into the batches, so that they can be padded
+    later.
+    """
     if node.kind in BATCHES:
         reason = "" if is_end and node.kind == "padded_batch" else node.why_global()
         samples = _of_samples(node.inputs[0])
@@ -136,14 +167,20 @@ def _of_samples(node: Node) -> ShardingPlan:
         return _of_shuffle(node, inputs[0], "unmapped")
     if node.kind == "map":
         reason = _why_not_deferred(node, inputs)
-        return ShardingPlan(node, "global", reason=reason) if reason else ShardingPlan(node, "local", inputs)
+        return (
+            ShardingPlan(node, "global", reason=reason)
+            if reason
+            else ShardingPlan(node, "local", inputs)
+        )
     if not any(plan.is_sharded for plan in inputs):
         return ShardingPlan(node, "global", inputs)
     return ShardingPlan(node, "local" if node.kind == "cache" else "unmapped", inputs)
 
 
 def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPlan:
-    """A shuffle is rebuilt only for the sake of a map before it, since finding its seed generator is costly."""
+    """A shuffle is rebuilt only for the sake of a map before it, since finding its seed generator
+    is costly.
+    """
     if not upstream.is_sharded:
         return ShardingPlan(node, "global", (_all_global(upstream),))
     if reason := node.why_global():
@@ -164,16 +201,29 @@ def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> str:
     sizes = [each.element_bytes for plan in inputs for each in plan.global_nodes()]
     if None in sizes:
         return "its input samples differ in shape"
-    is_small = node.element_bytes is None or sum(filter(None, sizes)) <= max(_SMALL_BYTES, _TIMES_LARGER * node.element_bytes)
+    is_small = node.element_bytes is None or sum(filter(None, sizes)) <= max(
+        _SMALL_BYTES, _TIMES_LARGER * node.element_bytes
+    )
     return "" if is_small else "its input is larger than what it returns"
 
 
 def explain_plan(plan: ShardingPlan, size: int) -> str:
-    """A table of the transformations, the last first, with the samples that one of `size` ranks applies each to."""
-    scopes = {"global": "all", "unmapped": "all, before they are mapped", "local": f"its own, 1 of {size}"}
+    """A table of the transformations, the last first, with the samples that one of `size` ranks
+    applies each to.
+    """
+    scopes = {
+        "global": "all",
+        "unmapped": "all, before they are mapped",
+        "local": f"its own, 1 of {size}",
+    }
     lines = [("", "samples per rank")]
     for each in plan.walk():
-        lines.append((each.node.kind, scopes[each.scope] + (f", since {with_advice(each.reason)}" if each.reason else "")))
+        lines.append(
+            (
+                each.node.kind,
+                scopes[each.scope] + (f", since {with_advice(each.reason)}" if each.reason else ""),
+            )
+        )
         if not each.inputs:
             lines += [(node.kind, "all") for last in each.node.inputs for node in last.walk()]
     width = max(len(kind) for kind, _ in lines)

@@ -31,8 +31,12 @@ class InputTracker:
         return None if self.dataset is None else static_batch_size(self.dataset)
 
     def reads_global_batches(self, call: Call | None) -> bool:
-        """Whether a Keras method's steps get global batches; elastic ranks hold them, to take over the samples of a lost one."""
-        is_elastic = self._group.global_world.is_elastic and call is not None and not self.is_sharded
+        """Whether a Keras method's steps get global batches; elastic ranks hold them, to take over
+        the samples of a lost one.
+        """
+        is_elastic = (
+            self._group.global_world.is_elastic and call is not None and not self.is_sharded
+        )
         return is_elastic or (bool(self.first_stages) and is_trained_on(call))
 
     def describe(self) -> str:
@@ -40,7 +44,13 @@ class InputTracker:
         return json.dumps(facts_of(self.dataset) if self.dataset is not None else {})
 
     def explain_failure(self, message: str) -> str:
-        """Puts which batch could not be read, and why, into the first line of a message: other ranks see only that."""
+        """Puts which batch could not be read, and why, into the first line of a message: other
+        ranks see only that.
+        """
         number, size = self._group.last_fingerprint % 2**NUMBER_BITS, self.batch_size
         which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""
-        return f"Rank {self._group.rank} cannot read batch {number + 1} of its dataset{which}: {reason_of(message)}\n{message}"
+        return (
+            f"Rank {self._group.rank} cannot read batch {number + 1} of its dataset{which}: "
+            f"{reason_of(message)}\n"
+            f"{message}"
+        )

@@ -35,25 +35,31 @@ def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
         >>> [len(batch) for batch in batches]
         [5, 3]
     """
-    check_number("batch_size", batch_size, lambda n: isinstance(n, int) and n >= 1, "an integer, 1 or more")
+    check_number(
+        "batch_size", batch_size, lambda n: isinstance(n, int) and n >= 1, "an integer, 1 or more"
+    )
     ramp = Ramp(host_variable(batch_size, tf.int64), batch_size, int(dataset.cardinality()))
     batches = ramp.batch(dataset)
     batches.tfdist_ramp = ramp
     return batches
 
 
-def augment(function: Callable[..., object], seed: int) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
+def augment(
+    function: Callable[..., object], seed: int
+) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
     """Augments each sample at random, with the same result on any number of ranks.
 
     ```
     seed of a sample = f(seed, epoch, index of the sample)
     ```
 
-    Stateful random ops, such as `tf.random.uniform` and Keras's layers, draw in the order of their calls, so every rank must apply
-    them to all samples. This function is applied to a rank's own samples only.
+    Stateful random ops, such as `tf.random.uniform` and Keras's layers, draw in the order of their
+    calls, so every rank must apply them to all samples. This function is applied to a rank's own
+    samples only.
 
     Args:
-        function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's stateless random ops.
+        function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's
+            stateless random ops.
         seed: The base seed of the augmentations.
 
     Returns:
@@ -91,8 +97,11 @@ class Ramp(NamedTuple):
             zero = tf.zeros([], tf.int64)
 
         def key(*sample: object) -> tf.Tensor:
-            # tf.data skips the call of a function that returns one of its inputs; a constant would cost a call for each sample.
-            return tf.compat.v1.get_default_graph().capture_call_time_value(lambda: zero, tf.TensorSpec([], tf.int64))
+            # tf.data skips the call of a function that returns one of its inputs; a constant would
+            # cost a call for each sample.
+            return tf.compat.v1.get_default_graph().capture_call_time_value(
+                lambda: zero, tf.TensorSpec([], tf.int64)
+            )
 
         return samples.group_by_window(
             key_func=key,

@@ -1,1 +1,3 @@
-"""Follows the batch axis through a step's operations, to recover from a replica's tensors what one process computes."""
+"""Follows the batch axis through a step's operations, to recover from a replica's tensors what one
+process computes.
+"""

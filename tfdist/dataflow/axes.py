@@ -13,11 +13,30 @@ from tfdist.dataflow.operations import Operation
 
 Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
 ELEMENTWISE = frozenset(
-    [*rules.ELEMENTWISE.split(), "BiasAdd", "EnsureShape", "Equal", "NotEqual", "IdentityN", "Lgamma", "Xlog1py"]
+    [
+        *rules.ELEMENTWISE.split(),
+        "BiasAdd",
+        "EnsureShape",
+        "Equal",
+        "NotEqual",
+        "IdentityN",
+        "Lgamma",
+        "Xlog1py",
+    ]
 )
-_REDUCTIONS = {"Sum": Effect.SUMMED, "Mean": Effect.AVERAGED, "Max": Effect.MAXIMUM, "Any": Effect.MAXIMUM}
+_REDUCTIONS = {
+    "Sum": Effect.SUMMED,
+    "Mean": Effect.AVERAGED,
+    "Max": Effect.MAXIMUM,
+    "Any": Effect.MAXIMUM,
+}
 _REDUCTIONS |= {"Min": Effect.MINIMUM, "All": Effect.MINIMUM}
-_IRREGULAR = frozenset("DynamicPartition RaggedRange RaggedTensorToSparse StringSplit StringSplitV2 Unique UniqueV2 Where".split())
+_IRREGULAR = frozenset(
+    (
+        "DynamicPartition RaggedRange RaggedTensorToSparse StringSplit StringSplitV2 Unique "
+        "UniqueV2 Where"
+    ).split()
+)
 SCATTERS = ("Bincount", "DenseBincount", "ScatterNd", "TensorScatterAdd", "UnsortedSegmentSum")
 
 
@@ -33,29 +52,46 @@ def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Fl
     if not batched:
         return _created(operation, inputs, index)
     rule = RULES.get(operation.type)
-    is_valid = all(each.axis < each.rank or not each.rank for each in batched)  # an axis may have been guessed at an unknown rank
+    # An axis may have been guessed at an unknown rank.
+    is_valid = all(each.axis < each.rank or not each.rank for each in batched)
     flow = rule(operation, batched, inputs) if rule and is_valid else None
     shape = operation.outputs[index].shape
-    if flow and flow.effect is Effect.KEPT and shape.rank == 0 and operation.outputs[index].dtype != tf.variant:
+    if (
+        flow
+        and flow.effect is Effect.KEPT
+        and shape.rank == 0
+        and operation.outputs[index].dtype != tf.variant
+    ):
         return Flow(Effect.UNKNOWN)  # its input had no known shape, and turns out to be a scalar
     is_guessed = not all(inputs[each.arg].is_certain for each in batched)
-    if flow and is_guessed and flow.effect not in (Effect.KEPT, Effect.COMPARED) and shape.rank and shape.num_elements() != 1:
-        # If the axis was guessed wrongly, this result still has it, and must not be combined with other replicas' results.
+    if (
+        flow
+        and is_guessed
+        and flow.effect not in (Effect.KEPT, Effect.COMPARED)
+        and shape.rank
+        and shape.num_elements() != 1
+    ):
+        # If the axis was guessed wrongly, this result still has it, and must not be combined with
+        # other replicas' results.
         if not shape.is_fully_defined():
             flow = None
         elif operation.inputs[batched[0].arg].shape.is_fully_defined():
             flow = Flow(Effect.UNKNOWN)
-    # A recurrent layer's loop holds the samples in a list over time, which says more than its initial state.
+    # A recurrent layer's loop holds the samples in a list over time, which says more than its
+    # initial state.
     lists = [each for each in batched if operation.inputs[each.arg].dtype == tf.variant]
     return flow or _by_shape(operation, (lists or batched)[0], index)
 
 
 def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
-    """Looks for a dimension of the output that is as long as the batch axis, or whose length is just as unknown."""
+    """Looks for a dimension of the output that is as long as the batch axis, or whose length is
+    just as unknown.
+    """
     shape = operation.outputs[index].shape
     is_list = operation.inputs[source.arg].dtype == tf.variant
     if operation.outputs[index].dtype == tf.variant and "While" in operation.type and not is_list:
-        return Flow(Effect.KEPT, 1, is_certain=False)  # a list with an element for each iteration, which may hold all samples
+        # A list with an element for each iteration, which may hold all samples.
+        return Flow(Effect.KEPT, 1, is_certain=False)
     if shape.rank is None or operation.outputs[index].dtype == tf.variant:
         return Flow(Effect.KEPT, source.axis, is_certain=False)
     size = operation.inputs[source.arg].shape[source.axis] if source.axis < source.rank else None
@@ -63,14 +99,25 @@ def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
     if operation.type == "TensorListStack" and source.axis:
         candidates = [axis for axis in candidates if axis]
     if not candidates:
-        return Flow(Effect.KEPT, is_certain=False) if size is not None and shape.rank else Flow(Effect.UNKNOWN)
+        return (
+            Flow(Effect.KEPT, is_certain=False)
+            if size is not None and shape.rank
+            else Flow(Effect.UNKNOWN)
+        )
     axis = source.axis if source.axis in candidates else candidates[0]
-    return Flow(Effect.KEPT, axis, is_certain=(size is None and len(candidates) == 1) or axis == source.axis == 0)
+    return Flow(
+        Effect.KEPT,
+        axis,
+        is_certain=(size is None and len(candidates) == 1) or axis == source.axis == 0,
+    )
 
 
 def _created(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
     """A tensor that is made in the size of the batch, as by `tf.random.normal` or `tf.tile`."""
-    size, shape = (next(each for each in inputs if each.form is Form.SIZE), operation.outputs[index].shape)
+    size, shape = (
+        next(each for each in inputs if each.form is Form.SIZE),
+        operation.outputs[index].shape,
+    )
     if operation.outputs[index].dtype == tf.variant:
         is_length = operation.type == "TensorListReserve" and inputs[1].form is Form.SIZE
         return Flow(Effect.KEPT, int(not is_length), is_certain=False)
@@ -79,7 +126,12 @@ def _created(operation: Operation, inputs: Sequence[Dependence], index: int) -> 
     if shape.rank in (None, len(size.degrees)):
         axes = np.flatnonzero(size.degrees)
         return Flow(Effect.KEPT, int(axes[0]), len(axes) == 1 and size.is_certain, size.is_regular)
-    return Flow(Effect.KEPT, next((axis for axis, length in enumerate(shape) if length is None), 0), False, size.is_regular)
+    return Flow(
+        Effect.KEPT,
+        next((axis for axis, length in enumerate(shape) if length is None), 0),
+        False,
+        size.is_regular,
+    )
 
 
 def _first(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
@@ -89,42 +141,65 @@ def _first(operation: Operation, batched: list[Batched], inputs: Sequence[Depend
 def _broadcast(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
     rank = operation.outputs[0].shape.rank
     if rank is None:
-        return Flow(Effect.KEPT, batched[0].axis, is_certain=len(batched) == 1 and batched[0].axis == 0)
-    # An input of unknown rank, such as the result of a Python function, is taken to have the result's.
+        return Flow(
+            Effect.KEPT, batched[0].axis, is_certain=len(batched) == 1 and batched[0].axis == 0
+        )
+    # An input of unknown rank, such as the result of a Python function, is taken to have the
+    # result's.
     axes = {each.axis + rank - (each.rank or rank) for each in batched}
     return Flow(Effect.KEPT, axes.pop()) if len(axes) == 1 else Flow(Effect.COMPARED)
 
 
-def _reduce(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _reduce(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     source, reduced = batched[0], _REDUCTIONS.get(operation.type, Effect.UNKNOWN)
     if operation.outputs[0].shape.rank == 0:
         return Flow(reduced)
     axes = static_axes(operation, 1, source.rank)
     if axes is None:
         # Of a tensor of unknown rank, `tf.reduce_sum(x)` takes `tf.range(tf.rank(x))`.
-        producer = getattr(operation.inputs[1], "op", None) if tf.is_symbolic_tensor(operation.inputs[1]) else None
+        producer = (
+            getattr(operation.inputs[1], "op", None)
+            if tf.is_symbolic_tensor(operation.inputs[1])
+            else None
+        )
         return Flow(reduced) if producer is not None and producer.type == "Range" else None
     if source.axis in axes:
         return Flow(reduced)
     keeps_dims = not operation.type.startswith("Arg") and operation.get_attr("keep_dims")
-    return Flow(Effect.KEPT, source.axis - (0 if keeps_dims else sum(axis < source.axis for axis in axes)))
+    return Flow(
+        Effect.KEPT, source.axis - (0 if keeps_dims else sum(axis < source.axis for axis in axes))
+    )
 
 
 def _along(axes_at: int | None) -> Rule:
-    """The rule of an operation that mixes elements along the axes that an input names, or along the last one."""
+    """The rule of an operation that mixes elements along the axes that an input names, or along the
+    last one.
+    """
 
-    def rule(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+    def rule(
+        operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+    ) -> Flow | None:
         source = batched[0]
-        axes = [source.rank - 1] if axes_at is None else static_axes(operation, axes_at, source.rank)
+        axes = (
+            [source.rank - 1] if axes_at is None else static_axes(operation, axes_at, source.rank)
+        )
         if axes is None or source.axis not in axes:
             return Flow(Effect.KEPT, source.axis)
         # Integers along the batch axis are bookkeeping, such as the offsets of a ragged tensor.
-        return Flow(Effect.COMPARED) if operation.inputs[0].dtype.is_floating else Flow(Effect.KEPT, source.axis, False)
+        return (
+            Flow(Effect.COMPARED)
+            if operation.inputs[0].dtype.is_floating
+            else Flow(Effect.KEPT, source.axis, False)
+        )
 
     return rule
 
 
-def _contract(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _contract(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     ranks = [tensor.shape.rank for tensor in (*operation.inputs, operation.outputs[0])]
     if None in ranks:
         return None
@@ -139,21 +214,37 @@ def _contract(operation: Operation, batched: list[Batched], inputs: Sequence[Dep
     if len(used) > 1:
         return Flow(Effect.COMPARED)
     (subscript,) = used
-    return Flow(Effect.KEPT, result.index(subscript)) if subscript in result else Flow(Effect.SUMMED)
+    return (
+        Flow(Effect.KEPT, result.index(subscript)) if subscript in result else Flow(Effect.SUMMED)
+    )
 
 
 def _subscripts(spec: str, rank: int) -> list[str]:
-    """One name for each axis; those of an ellipsis are numbered from the right, as they broadcast."""
+    """One name for each axis; those of an ellipsis are numbered from the right, as they
+    broadcast.
+    """
     before, dots, after = spec.partition("...")
-    return [*before, *map(str, reversed(range(rank - len(before) - len(after) if dots else 0))), *after]
+    return [
+        *before,
+        *map(str, reversed(range(rank - len(before) - len(after) if dots else 0))),
+        *after,
+    ]
 
 
-def _transpose(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _transpose(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     order = static_axes(operation, 1, batched[0].rank)
-    return Flow(Effect.KEPT, order.index(batched[0].axis)) if order and batched[0].axis in order else None
+    return (
+        Flow(Effect.KEPT, order.index(batched[0].axis))
+        if order and batched[0].axis in order
+        else None
+    )
 
 
-def _reshape(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _reshape(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     source, shape = batched[0], operation.outputs[0].shape
     if inputs[1].form is Form.SIZE:
         flow = _created(operation, inputs, 0)
@@ -167,39 +258,64 @@ def _reshape(operation: Operation, batched: list[Batched], inputs: Sequence[Depe
     if given[source.axis] <= 1:
         return None
     before = math.prod(given[: source.axis])
-    return Flow(Effect.KEPT, next((axis for axis in range(shape.rank) if math.prod(shape[: axis + 1]) > before), 0))
+    return Flow(
+        Effect.KEPT,
+        next((axis for axis in range(shape.rank) if math.prod(shape[: axis + 1]) > before), 0),
+    )
 
 
-def _insert(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _insert(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     source = batched[0]
-    new = tf.get_static_value(operation.inputs[1]) if operation.type == "ExpandDims" else operation.get_attr("axis")
+    new = (
+        tf.get_static_value(operation.inputs[1])
+        if operation.type == "ExpandDims"
+        else operation.get_attr("axis")
+    )
     if operation.type == "OneHot" and new in (0, -1):  # eagerly, the default of -1 is not reported
         return Flow(Effect.KEPT, source.axis)
     if new is None or not source.rank:
         return None
-    return Flow(Effect.KEPT, source.axis + (int(np.ravel(new)[0]) % (source.rank + 1) <= source.axis))
+    return Flow(
+        Effect.KEPT, source.axis + (int(np.ravel(new)[0]) % (source.rank + 1) <= source.axis)
+    )
 
 
-def _remove(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _remove(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     source = batched[0]
-    removed = np.ravel(operation.get_attr("axis") if operation.type == "Unpack" else operation.get_attr("squeeze_dims") or [])
+    removed = np.ravel(
+        operation.get_attr("axis")
+        if operation.type == "Unpack"
+        else operation.get_attr("squeeze_dims") or []
+    )
     if not source.rank or not removed.size or source.axis in removed % source.rank:
         return None
     return Flow(Effect.KEPT, source.axis - int(np.sum(removed % source.rank < source.axis)))
 
 
-def _strided_slice(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _strided_slice(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     """Follows the batch axis past new, removed and skipped axes."""
     source, count = batched[0], operation.inputs[1].shape.num_elements()
     if not source.rank or not count:
         return None
-    new, shrink, ellipsis = (operation.get_attr(f"{name}_mask") for name in ("new_axis", "shrink_axis", "ellipsis"))
+    new, shrink, ellipsis = (
+        operation.get_attr(f"{name}_mask") for name in ("new_axis", "shrink_axis", "ellipsis")
+    )
     given = made = 0
     for entry in range(count):
         if new >> entry & 1:
             made += 1
             continue
-        width = source.rank - given - sum(not new >> later & 1 for later in range(entry + 1, count)) if ellipsis >> entry & 1 else 1
+        width = (
+            source.rank - given - sum(not new >> later & 1 for later in range(entry + 1, count))
+            if ellipsis >> entry & 1
+            else 1
+        )
         if given + width > source.axis:
             if ellipsis >> entry & 1:
                 break
@@ -211,34 +327,57 @@ def _strided_slice(operation: Operation, batched: list[Batched], inputs: Sequenc
 
 
 def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], entry: int) -> Flow:
-    """A slice along the batch axis: all of it, a multiple of the batch size, or samples chosen by their position."""
+    """A slice along the batch axis: all of it, a multiple of the batch size, or samples chosen by
+    their position.
+    """
     is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << entry
     strides = tf.get_static_value(operation.inputs[3])
     by_size = [each for each in inputs[1:3] if each.form is Form.SIZE]
-    is_multiple = by_size and not any(math.isnan(degree) for each in by_size for degree in each.degrees)
+    is_multiple = by_size and not any(
+        math.isnan(degree) for each in by_size for degree in each.degrees
+    )
     is_plain = strides is not None and strides[entry] == 1 and (is_whole or is_multiple)
     if is_plain or not operation.inputs[0].dtype.is_floating:
         return Flow(Effect.KEPT)
     return Flow(Effect.COMPARED, is_certain=False)
 
 
-def _gather(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
+def _gather(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
     """The result has the batch axis of the indices if they have one, else that of the values."""
-    axes = [0] if operation.type == "ResourceGather" else static_axes(operation, 2, operation.inputs[0].shape.rank or 0)
+    axes = (
+        [0]
+        if operation.type == "ResourceGather"
+        else static_axes(operation, 2, operation.inputs[0].shape.rank or 0)
+    )
     if axes is None:
         return None
     if batched[-1].arg == 1:
-        picks_samples = len(batched) == 2 and axes[0] == batched[0].axis and operation.outputs[0].dtype.is_floating
+        picks_samples = (
+            len(batched) == 2
+            and axes[0] == batched[0].axis
+            and operation.outputs[0].dtype.is_floating
+        )
         # A mask's positions keep the order, and a shuffle is random in one process too.
-        if picks_samples and inputs[0].is_regular and inputs[1].is_regular and not inputs[1].is_random:
+        if (
+            picks_samples
+            and inputs[0].is_regular
+            and inputs[1].is_regular
+            and not inputs[1].is_random
+        ):
             return Flow(Effect.COMPARED, is_certain=False)
         offset = 0 if operation.get_attr("batch_dims") else axes[0]
         return Flow(Effect.KEPT, offset + batched[-1].axis, is_regular=inputs[1].is_regular)
     return Flow(Effect.KEPT, batched[0].axis) if axes[0] > batched[0].axis else None
 
 
-def _scatter(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow | None:
-    """Values that are added into bins: one bin for each sample, or bins of the whole batch, as of a confusion matrix."""
+def _scatter(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow | None:
+    """Values that are added into bins: one bin for each sample, or bins of the whole batch, as of a
+    confusion matrix.
+    """
     shape = operation.outputs[0].shape
     if operation.type == "UnsortedSegmentSum" and batched[0].arg == 0:
         indexed = operation.inputs[1].shape.rank
@@ -246,21 +385,38 @@ def _scatter(operation: Operation, batched: list[Batched], inputs: Sequence[Depe
             return Flow(Effect.KEPT, batched[0].axis - indexed + 1)
     elif operation.type in ("ScatterNd", "TensorScatterAdd") and len(batched) == 1:
         source, indices = batched[0], int(operation.type == "TensorScatterAdd")
-        if source.arg == indices + 1 and shape.rank and source.rank:  # all samples are scattered to the same places
-            return Flow(Effect.KEPT, max(0, source.axis + shape.rank - source.rank), is_certain=False)
+        # All samples are scattered to the same places.
+        if source.arg == indices + 1 and shape.rank and source.rank:
+            return Flow(
+                Effect.KEPT, max(0, source.axis + shape.rank - source.rank), is_certain=False
+            )
     bins = inputs[{"Bincount": 1, "DenseBincount": 1, "TensorScatterAdd": 0}.get(operation.type, 2)]
     is_per_sample = operation.type == "DenseBincount" and batched[0].rank != 1
     if bins.form is Form.SHARED and not is_per_sample and shape[1:].is_fully_defined():
         return Flow(Effect.SUMMED)
-    return Flow(Effect.KEPT, is_certain=False, is_regular=True if bins.form is Form.SIZE and bins.is_regular else None)
+    return Flow(
+        Effect.KEPT,
+        is_certain=False,
+        is_regular=True if bins.form is Form.SIZE and bins.is_regular else None,
+    )
 
 
 def _split(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
-    """Along the batch axis, it either undoes a concatenation, or picks samples by their position."""
+    """Along the batch axis, it either undoes a concatenation, or picks samples by their
+    position.
+    """
     source = batched[0]
     axes = static_axes(operation, 0 if operation.type == "Split" else 2, source.rank) or []
-    is_by_position = source.axis in axes and operation.outputs[0].dtype.is_floating and not inputs[source.arg].is_stacked
-    return Flow(Effect.COMPARED, is_certain=False) if is_by_position else Flow(Effect.KEPT, source.axis)
+    is_by_position = (
+        source.axis in axes
+        and operation.outputs[0].dtype.is_floating
+        and not inputs[source.arg].is_stacked
+    )
+    return (
+        Flow(Effect.COMPARED, is_certain=False)
+        if is_by_position
+        else Flow(Effect.KEPT, source.axis)
+    )
 
 
 # For these operations it is known for certain which samples each result depends on.
@@ -285,7 +441,9 @@ RULES: dict[str, Rule] = {
         "GatherV2 ResourceGather": _gather,
         " ".join(SCATTERS): _scatter,
         "Split SplitV": _split,
-        "BroadcastTo": lambda operation, batched, inputs: _broadcast(operation, batched[:1], inputs),
+        "BroadcastTo": lambda operation, batched, inputs: _broadcast(
+            operation, batched[:1], inputs
+        ),
     }.items()
     for name in names.split()
 }

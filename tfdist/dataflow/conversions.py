@@ -10,8 +10,14 @@ from tensorflow.python.eager import record
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 
-_MAY_BE_REPLICAS = "a constant factor in it may have been computed from num_replicas_in_sync in Python, as by `1.0 / replicas`"
-_MAY_BE_BATCH_SIZE = "it divides a sum by a constant, which may be the local batch size as Python read it from a shape"
+_MAY_BE_REPLICAS = (
+    "a constant factor in it may have been computed from num_replicas_in_sync in Python, as by "
+    "`1.0 / replicas`"
+)
+_MAY_BE_BATCH_SIZE = (
+    "it divides a sum by a constant, which may be the local batch size as Python read it from a "
+    "shape"
+)
 
 
 class Replica(Protocol):
@@ -19,7 +25,9 @@ class Replica(Protocol):
 
     @property
     def averages(self) -> bool:
-        """Whether the step's gradients are averaged over replicas, weighted by their samples; else they are summed."""
+        """Whether the step's gradients are averaged over replicas, weighted by their samples; else
+        they are summed.
+        """
 
     @property
     def share(self) -> tf.Tensor:
@@ -51,14 +59,20 @@ class Replica(Protocol):
 
     @property
     def has_branched(self) -> bool:
-        """Whether Python has chosen a path by the local batch, after which replicas may not reach the same collectives."""
+        """Whether Python has chosen a path by the local batch, after which replicas may not reach
+        the same collectives.
+        """
 
     @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
-        """Whose code has read `num_replicas_in_sync` for a purpose that could not be seen, if any."""
+        """Whose code has read `num_replicas_in_sync` for a purpose that could not be seen, if
+        any.
+        """
 
     def mask_dummy(self, tensor: tf.Tensor, neutral: float = 0) -> tf.Tensor:
-        """The tensor, or the neutral element of a reduction if the replica has no samples and computes on a dummy."""
+        """The tensor, or the neutral element of a reduction if the replica has no samples and
+        computes on a dummy.
+        """
 
     def can_scale(self) -> bool:
         """Whether the current graph may use `share`."""
@@ -94,12 +108,17 @@ class CannotConvertError(Exception):
 
 
 def multiply(tensor: tf.Tensor, weight: tf.Tensor | float) -> tf.Tensor:
-    """Multiplies in the tensor's dtype; a weight of 0 also cancels the NaN that a replica without samples may compute."""
+    """Multiplies in the tensor's dtype.
+
+    A weight of 0 also cancels the NaN that a replica without samples may compute.
+    """
     return tf.math.multiply_no_nan(tensor, tf.cast(weight, tensor.dtype))
 
 
 class Conversions:
-    """Changes the degree of a value, or turns it into the value of one process; see `dependence`."""
+    """Changes the degree of a value, or turns it into the value of one process; see
+    `dependence`.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -110,19 +129,27 @@ class Conversions:
         return 0 if self.replica.averages else 1
 
     def settle(self, dependence: Dependence, *, is_loss: bool = False) -> Dependence:
-        """Resolves what the Python constants in a term may hide, with a warning, since that cannot be known."""
+        """Resolves what the Python constants in a term may hide, with a warning, since that cannot
+        be known.
+        """
         replica, constants = self.replica, dependence.constants
         if constants is None or dependence.factor != 1:
             return dependence
         if dependence.degree == 0 and (reader := replica.hidden_replica_count):
-            has_inverse = any(math.isclose(constant * replica.replicas, 1, rel_tol=1e-3) for constant in constants)
+            has_inverse = any(
+                math.isclose(constant * replica.replicas, 1, rel_tol=1e-3) for constant in constants
+            )
             if has_inverse or (is_loss and reader == "model"):
                 replica.warn(_MAY_BE_REPLICAS)
-                return dependence.but(factor=1 / replica.replicas if reader == "model" else 1, constants=None)
+                return dependence.but(
+                    factor=1 / replica.replicas if reader == "model" else 1, constants=None
+                )
         if dependence.degree == 1 and dependence.form is Form.PARTIAL and replica.has_read_sizes:
             replica.warn(_MAY_BE_BATCH_SIZE)
             size = replica.batch_size or math.nan
-            is_global = dependence.summed != size and any(math.isclose(constant * size, 1, rel_tol=1e-3) for constant in constants)
+            is_global = dependence.summed != size and any(
+                math.isclose(constant * size, 1, rel_tol=1e-3) for constant in constants
+            )
             return dependence.but(degree=int(is_global), constants=None)
         return dependence
 
@@ -133,22 +160,33 @@ class Conversions:
             return Value(value.tensor, dependence)
         if not self.replica.can_scale():
             raise CannotConvertError
-        form = Form.PARTIAL if dependence.form is Form.SHARED and dependence.degree else dependence.form
+        form = (
+            Form.PARTIAL
+            if dependence.form is Form.SHARED and dependence.degree
+            else dependence.form
+        )
         tensor = multiply(value.tensor, self._weight(dependence, degree))
-        return Value(tensor, dependence.but(form=form, degree=degree, factor=1, constants=None, is_constant=False))
+        return Value(
+            tensor,
+            dependence.but(form=form, degree=degree, factor=1, constants=None, is_constant=False),
+        )
 
     def _weight(self, dependence: Dependence, degree: float) -> tf.Tensor | float:
         given, factor = dependence.scale
         if given == degree:
             return 1 / factor
-        base = self.replica.share if degree > given else tf.math.reciprocal_no_nan(self.replica.share)
+        base = (
+            self.replica.share if degree > given else tf.math.reciprocal_no_nan(self.replica.share)
+        )
         weight = base if abs(degree - given) == 1 else base ** abs(degree - given)
         return weight if factor == 1 else weight / factor
 
     def totals(self, values: Sequence[Value], *, of_batch: bool = True) -> list[Value]:
-        """What one process has in place of some sums, means or counts, by one all-reduce; tapes differentiate through it.
+        """What one process has in place of some sums, means or counts, by one all-reduce; tapes
+        differentiate through it.
 
-        Unless they are `of_batch`, they come from earlier steps, and count even if the replica has no samples now.
+        Unless they are `of_batch`, they come from earlier steps, and count even if the replica has
+        no samples now.
         """
         if not self.replica.can_communicate():
             raise CannotConvertError
@@ -157,14 +195,21 @@ class Conversions:
         if of_batch:
             parts = [self.replica.mask_dummy(part) for part in parts]
         totals = zip(values, weights, self.replica.all_reduce(parts), strict=True)
-        return [Value(self._with_gradient(value.tensor, weight, total), Dependence()) for value, weight, total in totals]
+        return [
+            Value(self._with_gradient(value.tensor, weight, total), Dependence())
+            for value, weight, total in totals
+        ]
 
-    def _with_gradient(self, local: tf.Tensor, weight: tf.Tensor | float, total: tf.Tensor) -> tf.Tensor:
+    def _with_gradient(
+        self, local: tf.Tensor, weight: tf.Tensor | float, total: tf.Tensor
+    ) -> tf.Tensor:
         if not local.dtype.is_floating:
             return tf.cast(tf.round(total), local.dtype) if total.dtype.is_floating else total
 
         def backward(upstream: tf.Tensor) -> tf.Tensor:
-            return multiply(self._combined(upstream), tf.math.divide_no_nan(weight, self._step_weight()))
+            return multiply(
+                self._combined(upstream), tf.math.divide_no_nan(weight, self._step_weight())
+            )
 
         result = tf.custom_gradient(lambda _: (tf.identity(total), backward))(local)
         label(result, Dependence())
@@ -175,7 +220,10 @@ class Conversions:
         return self.replica.share if self.replica.averages else tf.sign(self.replica.share)
 
     def _combined(self, gradient: tf.Tensor) -> tf.Tensor:
-        """The replicas' gradients of a total, combined as the step does; it is its own gradient, which a gradient penalty takes."""
+        """The replicas' gradients of a total, combined as the step does.
+
+        It is its own gradient, which a gradient penalty takes.
+        """
         local = tf.convert_to_tensor(gradient)
         with record.stop_recording():
             (total,) = self.replica.all_reduce([multiply(local, self._step_weight())])
@@ -186,21 +234,31 @@ class Conversions:
         if not self.replica.can_communicate():
             raise CannotConvertError
         local = tf.cast(value.tensor, tf.int32) if value.tensor.dtype.is_bool else value.tensor
-        lowest, highest = (-math.inf, math.inf) if local.dtype.is_floating else (local.dtype.min, local.dtype.max)
+        lowest, highest = (
+            (-math.inf, math.inf) if local.dtype.is_floating else (local.dtype.min, local.dtype.max)
+        )
         if value.tensor.dtype.is_bool:
             lowest, highest = 0, 1
-        local = self.replica.mask_dummy(local, lowest if value.dependence.form is Form.MAXIMUM else highest)
+        local = self.replica.mask_dummy(
+            local, lowest if value.dependence.form is Form.MAXIMUM else highest
+        )
         candidates = self.replica.all_gather(local[None])
-        best = (tf.reduce_max if value.dependence.form is Form.MAXIMUM else tf.reduce_min)(candidates, 0)
+        best = (tf.reduce_max if value.dependence.form is Form.MAXIMUM else tf.reduce_min)(
+            candidates, 0
+        )
         best.set_shape(local.shape)
         if not local.dtype.is_floating:
             return Value(tf.cast(best, value.tensor.dtype), Dependence())
         ties = tf.reduce_sum(tf.cast(tf.equal(candidates, best), local.dtype), 0)
-        weight = tf.math.divide_no_nan(tf.cast(tf.equal(local, best), tf.float32), tf.cast(ties, tf.float32))
+        weight = tf.math.divide_no_nan(
+            tf.cast(tf.equal(local, best), tf.float32), tf.cast(ties, tf.float32)
+        )
         return Value(self._with_gradient(local, tf.stop_gradient(weight), best), Dependence())
 
     def on_one_replica(self, mean: tf.Tensor) -> tf.Tensor:
-        """A tensor with the same weighted average over replicas, which is zero on all but the first with the most samples."""
+        """A tensor with the same weighted average over replicas, which is zero on all but the first
+        with the most samples.
+        """
         share = self.replica.share
         (total,) = self.replica.all_reduce([multiply(mean, share)])
         holder = tf.argmax(self.replica.all_gather(share[None]))
@@ -212,7 +270,9 @@ class Conversions:
         if not self.replica.can_communicate():
             raise CannotConvertError
         local = tf.cast(tensor, tf.int32) if tensor.dtype.is_bool else tensor
-        (total,) = self.replica.all_reduce([tf.where(tf.equal(self.replica.index, 0), local, tf.zeros_like(local))])
+        (total,) = self.replica.all_reduce(
+            [tf.where(tf.equal(self.replica.index, 0), local, tf.zeros_like(local))]
+        )
         return tf.cast(total, tensor.dtype)
 
 

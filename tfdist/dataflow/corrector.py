@@ -1,4 +1,6 @@
-"""Corrects what leaves a replica's step: losses on their way into a tape, gradients, values for variables, metrics and logs."""
+"""Corrects what leaves a replica's step: losses on their way into a tape, gradients, values for
+variables, metrics and logs.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ _thread = threading.local()  # each replica runs in a thread of its own
 
 
 def current_corrector() -> Corrector | None:
-    """The corrector of the step that this thread runs; None if there is none, or while it is paused."""
+    """The corrector of the step that this thread runs; None if there is none, or while it is
+    paused.
+    """
     return getattr(_thread, "corrector", None)
 
 
@@ -49,14 +53,16 @@ class Corrector:
         self.conversions = Conversions(replica)
         self._analysis = Analysis(self.sources, replica.warn, self.conversions)
         self._quiet = Analysis(self.sources, lambda reason: None)
-        self._partial_slices: dict[int, tf.IndexedSlices] = {}  # gradients that only the all-reduce completes, by their indices
+        # Gradients that only the all-reduce completes, by their indices.
+        self._partial_slices: dict[int, tf.IndexedSlices] = {}
         self._graph = tf.compat.v1.get_default_graph()
 
     def convert(self, tensor: tf.Tensor, conversion: Callable[[Value], _Result]) -> _Result:
         """Resolves a tensor and converts it.
 
         Raises:
-            UnsupportedStepError: If neither averaging nor summing gives the value of one process, and it cannot be rebuilt.
+            UnsupportedStepError: If neither averaging nor summing gives the value of one process,
+                and it cannot be rebuilt.
         """
         analysis, is_inner = (self._analysis, tf.compat.v1.get_default_graph() is not self._graph)
         with using(None), analysis.afresh() if is_inner else contextlib.nullcontext():
@@ -72,14 +78,16 @@ class Corrector:
                     if analysis.keeps_statistics_local or not analysis.has_used_statistics:
                         break
                     self.replica.warn(
-                        "it normalizes samples by statistics of the batch, which each replica computes from its own shard"
+                        "it normalizes samples by statistics of the batch, which each replica "
+                        "computes from its own shard"
                     )
                     analysis.keeps_statistics_local = True
                     analysis.forget_rebuilt()
         raise UnsupportedStepError(
-            "Neither averaging nor summing over replicas gives this value as one process computes it: it mixes sums and means "
-            "over the batch, or is not linear in one. That can be corrected only in the step itself, so move it out of tf.cond, "
-            f"tf.while_loop, tf.custom_gradient or a nested tf.function. To accept the difference, {OVERRIDE}.",
+            "Neither averaging nor summing over replicas gives this value as one process "
+            "computes it: it mixes sums and means over the batch, or is not linear in one. That "
+            "can be corrected only in the step itself, so move it out of tf.cond, tf.while_loop, "
+            f"tf.custom_gradient or a nested tf.function. To accept the difference, {OVERRIDE}.",
             tensor=tensor.name if tf.is_symbolic_tensor(tensor) else "eager",
             shape=tensor.shape,
         )
@@ -94,21 +102,38 @@ class Corrector:
     def peek(self, tensor: tf.Tensor) -> Dependence:
         """The dependence of a tensor as it is, without rebuilding or refusing it."""
         with using(None):
-            return self._analysis.peek(tensor) or Dependence(Form.SAMPLES if tensor.shape.rank != 0 else Form.PARTIAL)
+            return self._analysis.peek(tensor) or Dependence(
+                Form.SAMPLES if tensor.shape.rank != 0 else Form.PARTIAL
+            )
 
     def has_all_samples(self, tensor: tf.Tensor) -> bool:
-        """Whether its first axis is known to hold the whole shard. Unlike `peek`, this does not analyze the graph anew."""
-        if tensor.graph is not self._graph:  # the trace of an inner function may be reused for another batch
+        """Whether its first axis is known to hold the whole shard.
+
+        Unlike `peek`, this does not analyze the graph anew.
+        """
+        # The trace of an inner function may be reused for another batch.
+        if tensor.graph is not self._graph:
             return False
-        if any(op.type in _SELECTIONS and op.outputs[0].shape.rank not in (0, 1) for op in upstream_ops(tensor)):
+        if any(
+            op.type in _SELECTIONS and op.outputs[0].shape.rank not in (0, 1)
+            for op in upstream_ops(tensor)
+        ):
             return False
         with using(None), contextlib.suppress(CannotConvertError, UnsupportedStepError):
             found = self._quiet.resolve(tensor).dependence
-            return found.form is Form.SAMPLES and found.axis == 0 and found.is_regular and found.is_certain and not found.doubt
+            return (
+                found.form is Form.SAMPLES
+                and found.axis == 0
+                and found.is_regular
+                and found.is_certain
+                and not found.doubt
+            )
         return False
 
     def as_degree(self, value: Value, degree: int) -> Value:
-        """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that of one process."""
+        """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that
+        of one process.
+        """
         dependence = value.dependence
         if dependence.form not in (Form.SHARED, Form.PARTIAL) or not value.tensor.dtype.is_floating:
             value = self._analysis.exact(value)
@@ -117,7 +142,9 @@ class Corrector:
         return self.conversions.rescale(value, degree)
 
     def for_average(self, tensor: tf.Tensor) -> Value:
-        """A value whose weighted average over replicas is that of one process; samples stay samples."""
+        """A value whose weighted average over replicas is that of one process; samples stay
+        samples.
+        """
         return self.convert(tensor, lambda value: self.as_degree(value, 0))
 
     def differentiate(
@@ -127,7 +154,8 @@ class Corrector:
         recording: contextlib.AbstractContextManager[object],
         gradients_of: Callable[[list[tf.Tensor], list[tf.Tensor | tf.Variable]], list[Gradient]],
     ) -> list[Gradient]:
-        """Gradients of the targets, scaled for the step's all-reduce if they are those of variables.
+        """Gradients of the targets, scaled for the step's all-reduce if they are those of
+        variables.
 
         Args:
             targets: The losses.
@@ -137,20 +165,32 @@ class Corrector:
         """
         of_variables = not any(isinstance(source, tf.Tensor) for source in sources)
         with recording, self._analysis.afresh():
-            losses = [self._loss(target, is_scaled=of_variables or len(targets) > 1) for target in targets]
+            losses = [
+                self._loss(target, is_scaled=of_variables or len(targets) > 1) for target in targets
+            ]
             by = [
-                self.convert(each, lambda value: value) if isinstance(each, tf.Tensor) else Value(each, Dependence())
+                self.convert(each, lambda value: value)
+                if isinstance(each, tf.Tensor)
+                else Value(each, Dependence())
                 for each in sources
             ]
         # The gradient of a source that was rebuilt may reach the original or the copy.
-        copies = [position for position, source in enumerate(by) if source.tensor is not sources[position]]
+        copies = [
+            position for position, source in enumerate(by) if source.tensor is not sources[position]
+        ]
         with using(None):
-            found = gradients_of([loss.tensor for loss in losses], [*sources, *(by[position].tensor for position in copies)])
+            found = gradients_of(
+                [loss.tensor for loss in losses],
+                [*sources, *(by[position].tensor for position in copies)],
+            )
         gradients = found[: len(sources)]
         for position, of_copy in zip(copies, found[len(sources) :], strict=True):
             gradients[position] = gradients[position] if of_copy is None else of_copy
         if of_variables:
-            gradients = [self._with_whole_slices(grad) if isinstance(grad, tf.IndexedSlices) else grad for grad in gradients]
+            gradients = [
+                self._with_whole_slices(grad) if isinstance(grad, tf.IndexedSlices) else grad
+                for grad in gradients
+            ]
         term = losses[0].dependence
         degree, factor = term.scale
         partial = Dependence(Form.PARTIAL, degree, factor)
@@ -159,15 +199,27 @@ class Corrector:
                 self._label_slices(gradient, partial)
             elif gradient is not None and source.dependence.form is Form.SAMPLES:
                 given = source.dependence
-                label(gradient, given.but(degree=degree - 1 - given.degree, factor=factor / given.factor, constants=None))
+                label(
+                    gradient,
+                    given.but(
+                        degree=degree - 1 - given.degree,
+                        factor=factor / given.factor,
+                        constants=None,
+                    ),
+                )
             elif (
-                gradient is not None and isinstance(source.tensor, tf.Tensor) and (term.is_invariant or source.dependence.is_random)
+                gradient is not None
+                and isinstance(source.tensor, tf.Tensor)
+                and (term.is_invariant or source.dependence.is_random)
             ):
-                label(gradient, Dependence(is_random=term.is_random or source.dependence.is_random))  # at points of its own
+                # At points of its own.
+                label(gradient, Dependence(is_random=term.is_random or source.dependence.is_random))
             elif gradient is not None:
                 label(gradient, partial)
         if of_variables and tf.compat.v1.get_default_graph() is self._graph:
-            self._analysis.group([gradient for gradient in gradients if isinstance(gradient, tf.Tensor)])
+            self._analysis.group(
+                [gradient for gradient in gradients if isinstance(gradient, tf.Tensor)]
+            )
         return gradients
 
     def _loss(self, target: tf.Tensor, *, is_scaled: bool) -> Value:
@@ -175,14 +227,21 @@ class Corrector:
             if value.dependence.form not in (Form.SHARED, Form.SAMPLES, Form.PARTIAL):
                 value = self._analysis.exact(value)
             if value.dependence.form is Form.SAMPLES and target.shape.rank is None and is_scaled:
-                self.replica.warn("the shape of its loss is unknown, so one value per sample is assumed")
+                self.replica.warn(
+                    "the shape of its loss is unknown, so one value per sample is assumed"
+                )
             is_rebuilt = value.tensor is not target
-            value = Value(value.tensor, self.conversions.settle(value.dependence.as_term(), is_loss=is_scaled))
+            value = Value(
+                value.tensor, self.conversions.settle(value.dependence.as_term(), is_loss=is_scaled)
+            )
             if is_scaled:
                 self.replica.log(
-                    "neither a plain mean nor a plain sum over the samples" if is_rebuilt else value.dependence.describe()
+                    "neither a plain mean nor a plain sum over the samples"
+                    if is_rebuilt
+                    else value.dependence.describe()
                 )
-            # A nested `tf.function` is cached, and cannot see the share of later steps: its gradients are scaled outside.
+            # A nested `tf.function` is cached, and cannot see the share of later steps: its
+            # gradients are scaled outside.
             if (is_scaled or is_rebuilt) and self.replica.can_scale():
                 return self.conversions.rescale(value, self.conversions.step_degree)
             return value
@@ -190,15 +249,22 @@ class Corrector:
         return self.convert(target, conversion)
 
     def _lookups(self, gradient: tf.IndexedSlices) -> list[Lookup]:
-        """The lookups behind a sparse gradient, which are noted for its all-reduce unless concatenation is right."""
+        """The lookups behind a sparse gradient, which are noted for its all-reduce unless
+        concatenation is right.
+        """
         if noted := lookups_of(gradient):
             return noted
         replica = self.replica
         count = replica.static_count if replica.has_static_sizes else None
         with using(None):
-            lookups = LookupFinder(self.sources.recorder, self._is_shared, count, replica.warn_of_slices).find(gradient.indices)
-        # With static sizes, another rank may decide otherwise, and all must send the same kind of keys.
-        if replica.has_static_sizes or any(lookup.sharing is not Sharing.PER_SAMPLE for lookup in lookups):
+            lookups = LookupFinder(
+                self.sources.recorder, self._is_shared, count, replica.warn_of_slices
+            ).find(gradient.indices)
+        # With static sizes, another rank may decide otherwise, and all must send the same kind of
+        # keys.
+        if replica.has_static_sizes or any(
+            lookup.sharing is not Sharing.PER_SAMPLE for lookup in lookups
+        ):
             note_lookups(gradient, lookups)
         return lookups
 
@@ -210,16 +276,23 @@ class Corrector:
         return dependence is not None and dependence.is_invariant
 
     def _label_slices(self, gradient: tf.IndexedSlices, partial: Dependence) -> None:
-        """An embedding's gradient has a slice for each lookup, which is one for each sample unless all look up the same."""
+        """An embedding's gradient has a slice for each lookup, which is one for each sample unless
+        all look up the same.
+        """
         kinds = {lookup.sharing for lookup in self._lookups(gradient)}
         is_shared = kinds == {Sharing.SHARED}
-        label(gradient.values, partial if is_shared else partial.but(form=Form.SAMPLES, degree=partial.degree - 1))
+        label(
+            gradient.values,
+            partial if is_shared else partial.but(form=Form.SAMPLES, degree=partial.degree - 1),
+        )
         label(gradient.indices, Dependence(Form.SHARED if is_shared else Form.SAMPLES))
 
     def _with_whole_slices(self, gradient: tf.IndexedSlices) -> tf.IndexedSlices:
-        """For a table that is used both ways, gives one replica the sums of the shared slices, and the others zeros.
+        """For a table that is used both ways, gives one replica the sums of the shared slices, and
+        the others zeros.
 
-        Then every slice is whole on one replica, like those of samples, and a custom step may clip it.
+        Then every slice is whole on one replica, like those of samples, and a custom step may clip
+        it.
         """
         lookups = self._lookups(gradient)
         kinds = {lookup.sharing for lookup in lookups}
@@ -227,24 +300,48 @@ class Corrector:
             return gradient
         shared = [index for index, lookup in enumerate(lookups) if lookup.sharing is Sharing.SHARED]
         has_fixed_sizes = all(lookups[index].indices.shape.is_fully_defined() for index in shared)
-        if Sharing.UNIQUE in kinds or not has_fixed_sizes or self.replica.has_static_sizes or not self.replica.can_communicate():
+        if (
+            Sharing.UNIQUE in kinds
+            or not has_fixed_sizes
+            or self.replica.has_static_sizes
+            or not self.replica.can_communicate()
+        ):
             self._partial_slices[id(gradient.indices)] = gradient
             return gradient
         with using(None):
-            parts = tf.split(gradient.values, tf.stack([tf.size(lookup.indices) for lookup in lookups]), num=len(lookups))
+            parts = tf.split(
+                gradient.values,
+                tf.stack([tf.size(lookup.indices) for lookup in lookups]),
+                num=len(lookups),
+            )
             for index in shared:
                 parts[index].set_shape([*lookups[index].indices.shape, *gradient.shape[1:]])
                 parts[index] = self.conversions.on_one_replica(parts[index])
             return tf.IndexedSlices(tf.concat(parts, 0), gradient.indices, gradient.dense_shape)
 
     def for_optimizer(self, gradient: Gradient, *, is_reduced: bool) -> Gradient:
-        """A gradient as an optimizer needs it: for the step's all-reduce, or as in one process if it `is_reduced` already."""
+        """A gradient as an optimizer needs it: for the step's all-reduce, or as in one process if
+        it `is_reduced` already.
+        """
         if isinstance(gradient, tf.IndexedSlices):
-            self._lookups(gradient)  # the indices may have passed a function or an identity since the tape
-            if self._partial_slices.get(id(gradient.indices), gradient).values is not gradient.values:
-                self.replica.warn("it changes slices of a sparse gradient of which each replica has a part; clip in the optimizer")
-            values = self.convert(gradient.values, lambda value: self._gradient(value, is_reduced=is_reduced))
-            return gradient if values is gradient.values else tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+            # The indices may have passed a function or an identity since the tape.
+            self._lookups(gradient)
+            if (
+                self._partial_slices.get(id(gradient.indices), gradient).values
+                is not gradient.values
+            ):
+                self.replica.warn(
+                    "it changes slices of a sparse gradient of which each replica has a part; "
+                    "clip in the optimizer"
+                )
+            values = self.convert(
+                gradient.values, lambda value: self._gradient(value, is_reduced=is_reduced)
+            )
+            return (
+                gradient
+                if values is gradient.values
+                else tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+            )
         if not isinstance(gradient, tf.Tensor):
             return gradient
         return self.convert(gradient, lambda value: self._gradient(value, is_reduced=is_reduced))
@@ -252,36 +349,63 @@ class Corrector:
     def _gradient(self, value: Value, *, is_reduced: bool) -> tf.Tensor:
         dependence, degree = value.dependence, self.conversions.step_degree
         if dependence.is_constant and not dependence.is_zero and tf.executing_eagerly():
-            self.replica.warn("its gradients were changed outside of TensorFlow, separately on each replica")
+            self.replica.warn(
+                "its gradients were changed outside of TensorFlow, separately on each replica"
+            )
         if dependence.form is Form.SAMPLES:
             return (
-                value.tensor if is_reduced else self.conversions.rescale(Value(value.tensor, dependence.as_term()), degree).tensor
+                value.tensor
+                if is_reduced
+                else self.conversions.rescale(
+                    Value(value.tensor, dependence.as_term()), degree
+                ).tensor
             )
-        return self._analysis.exact(value).tensor if is_reduced else self.as_degree(value, degree).tensor
+        return (
+            self._analysis.exact(value).tensor
+            if is_reduced
+            else self.as_degree(value, degree).tensor
+        )
 
     def for_all_reduce(self, given: object, *, is_mean: bool) -> tuple[object, Dependence]:
         """What to put into an all-reduce that the user wrote, and what comes out.
 
-        The sum of the replicas' means is `replicas` times the mean of one process, and the mean of their sums as much less than
-        its sum. That factor is divided out wherever the result leaves the step, unless the user has done so.
+        The sum of the replicas' means is `replicas` times the mean of one process, and the mean of
+        their sums as much less than its sum. That factor is divided out wherever the result leaves
+        the step, unless the user has done so.
         """
         if not isinstance(given, tf.Tensor | tf.IndexedSlices):
             return given, Dependence()
-        value, replicas = self.convert(getattr(given, "values", given), lambda value: value), self.replica.replicas
-        found = value.dependence.as_term() if isinstance(given, tf.IndexedSlices) else value.dependence
+        value, replicas = (
+            self.convert(getattr(given, "values", given), lambda value: value),
+            self.replica.replicas,
+        )
+        found = (
+            value.dependence.as_term() if isinstance(given, tf.IndexedSlices) else value.dependence
+        )
         tensor, result = value.tensor, Dependence()
         if found.form is Form.PARTIAL and found.degree in (0, 1) and tensor.dtype.is_floating:
             if found.degree == 0:
-                tensor = multiply(tensor, self.replica.share * replicas)  # 1 if the batch divides evenly
+                # 1 if the batch divides evenly.
+                tensor = multiply(tensor, self.replica.share * replicas)
             factor = found.scale[1] * replicas ** (1 - found.degree - is_mean)
             result = result if math.isclose(factor, 1) else Dependence(Form.PARTIAL, factor=factor)
-        return tf.IndexedSlices(tensor, given.indices, given.dense_shape) if isinstance(given, tf.IndexedSlices) else tensor, result
+        return tf.IndexedSlices(tensor, given.indices, given.dense_shape) if isinstance(
+            given, tf.IndexedSlices
+        ) else tensor, result
 
-    def for_variable(self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
-        """What a replica must write into its copy of a variable, and whether the copies must be averaged after the step."""
-        if isinstance(update, tf.IndexedSlices) and label_of(update.indices) is not None:  # a gradient
+    def for_variable(
+        self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices
+    ) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
+        """What a replica must write into its copy of a variable, and whether the copies must be
+        averaged after the step.
+        """
+        # A gradient.
+        if isinstance(update, tf.IndexedSlices) and label_of(update.indices) is not None:
             term = self.convert(
-                update.values, lambda value: self.conversions.rescale(Value(value.tensor, value.dependence.as_term()), 0)
+                update.values,
+                lambda value: self.conversions.rescale(
+                    Value(value.tensor, value.dependence.as_term()), 0
+                ),
             )
             return tf.IndexedSlices(term.tensor, update.indices, update.dense_shape), True
         tensor = update.values if isinstance(update, tf.IndexedSlices) else update
@@ -303,17 +427,25 @@ class Corrector:
         if not (dependence.is_invariant and dependence.is_random):
             return self.as_degree(value, 0)
         if self.replica.can_communicate():
-            return Value(self.conversions.first(value.tensor), Dependence())  # one draw, as in one process
-        self.replica.warn("it writes random numbers into a variable inside a branch or loop, where each replica draws its own")
+            # One draw, as in one process.
+            return Value(self.conversions.first(value.tensor), Dependence())
+        self.replica.warn(
+            "it writes random numbers into a variable inside a branch or loop, where each "
+            "replica draws its own"
+        )
         return Value(value.tensor, Dependence(Form.PARTIAL))
 
     def _refuse_samples(self, copy: tf.Variable, *, is_certain: bool) -> None:
         if not is_certain:
-            self.replica.warn("it may keep values of single samples in a variable, of which replicas' copies are averaged")
+            self.replica.warn(
+                "it may keep values of single samples in a variable, of which replicas' copies "
+                "are averaged"
+            )
             return
         raise UnsupportedStepError(
-            "The step keeps values of single samples in a variable, and each replica sees only its own. First collect them with "
-            f"tf.distribute.get_replica_context().all_gather. To average the replicas' copies instead, {OVERRIDE}.",
+            "The step keeps values of single samples in a variable, and each replica sees only "
+            "its own. First collect them with tf.distribute.get_replica_context().all_gather. To "
+            f"average the replicas' copies instead, {OVERRIDE}.",
             variable=copy.name,
             shape=copy.shape,
         )

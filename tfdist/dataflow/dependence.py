@@ -9,7 +9,8 @@ SAMPLES    per-sample losses        the replicas' v / (factor s^degree), concate
 PARTIAL    a mean or a sum of them  the sum over replicas of v s^(1 - degree) / factor
 ```
 
-`degree` is the power of the local batch size in a tensor: 0 for a mean, 1 for a sum or a count, -1 after a division by the count.
+`degree` is the power of the local batch size in a tensor: 0 for a mean, 1 for a sum or a count, -1
+after a division by the count.
 """
 
 from __future__ import annotations
@@ -44,16 +45,19 @@ class Dependence:
         degree: The power of the local batch size in it.
         factor: The multiple of `num_replicas_in_sync`, or of its inverse, in it.
         axis: The batch axis, for `SAMPLES`.
-        degrees: The degree of each element, for `SIZE`; NaN for one that is no power of the batch size.
-        is_regular: Whether the batch axis is proportional to the number of samples, unlike after `tf.boolean_mask`.
-        is_stacked: Whether the batch axis holds several batches behind each other, which may be split again.
+        degrees: The degree of each element, for `SIZE`; NaN for one that is no power of the batch
+            size.
+        is_regular: Whether the batch axis is proportional to the number of samples, unlike after
+            `tf.boolean_mask`.
+        is_stacked: Whether the batch axis holds several batches behind each other, which may be
+            split again.
         is_certain: Whether `axis` is known, and not inferred from shapes alone.
         is_constant: Whether it is made of Python numbers alone.
         is_zero: Whether it is a constant zero, which has any degree.
         is_state: Whether it is the value of a variable.
         is_random: Whether it is made of random numbers, of which each replica draws its own.
-        constants: The Python numbers that multiply each of its terms, or None if some term has none. Such a number may hide the
-            number of replicas, or the local batch size.
+        constants: The Python numbers that multiply each of its terms, or None if some term has
+            none. Such a number may hide the number of replicas, or the local batch size.
         summed: How many elements were added up, if that is known.
         doubt: Why the form is an assumption; empty if it is not.
     """
@@ -80,7 +84,11 @@ class Dependence:
 
     @property
     def scale(self) -> tuple[float, float]:
-        """Degree and factor. A sum that is divided by the number of replicas keeps the division: it is part of the batch size."""
+        """Degree and factor.
+
+        A sum that is divided by the number of replicas keeps the division: it is part of the batch
+        size.
+        """
         is_divided_sum = self.form is Form.PARTIAL and self.degree >= 1 and self.factor < 1
         return self.degree, 1 if is_divided_sum else round(self.factor, 9)
 
@@ -98,7 +106,9 @@ class Dependence:
     def describe(self) -> str:
         """A loss of this kind, in words."""
         degree, factor = self.scale
-        kind = {0: "a mean over the samples", 1: "a sum over the samples"}.get(int(degree), "a power of the batch size")
+        kind = {0: "a mean over the samples", 1: "a sum over the samples"}.get(
+            int(degree), "a power of the batch size"
+        )
         return kind + ("" if factor == 1 else ", scaled by the number of replicas")
 
 

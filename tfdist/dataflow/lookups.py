@@ -12,7 +12,10 @@ from tfdist.dataflow.sources import Sources
 
 _VIEWS = ("Cast", "Identity")
 _REPEATS = ("BroadcastTo", "Fill", "Tile")
-_AMBIGUOUS = "it looks up constant indices as long as the local batch, which may be one for each sample or shared by all"
+_AMBIGUOUS = (
+    "it looks up constant indices as long as the local batch, which may be one for each sample "
+    "or shared by all"
+)
 
 
 class LookupFinder:
@@ -20,19 +23,27 @@ class LookupFinder:
 
     Args:
         recorder: Knows the operations behind tensors.
-        is_invariant: Whether a tensor depends neither on the samples nor, as far as can be seen, on their number.
-        static_count: The local batch size if Python could read it from shapes, so that it may hide in constants.
+        is_invariant: Whether a tensor depends neither on the samples nor, as far as can be seen, on
+            their number.
+        static_count: The local batch size if Python could read it from shapes, so that it may hide
+            in constants.
         warn: Is called with the reason why a result may differ from one process.
     """
 
     def __init__(
-        self, recorder: Recorder, is_invariant: Callable[[tf.Tensor], bool], static_count: int | None, warn: Callable[[str], None]
+        self,
+        recorder: Recorder,
+        is_invariant: Callable[[tf.Tensor], bool],
+        static_count: int | None,
+        warn: Callable[[str], None],
     ) -> None:
         self._recorder, self._is_invariant = recorder, is_invariant
         self._static_count, self._warn = static_count, warn
 
     def find(self, indices: tf.Tensor) -> list[Lookup]:
-        """The lookups in the indices of a gradient; TensorFlow concatenates those of a table that is used several times."""
+        """The lookups in the indices of a gradient; TensorFlow concatenates those of a table that
+        is used several times.
+        """
         source = self._recorder.producer(self._behind(indices, _VIEWS))
         if source is not None and source.type == "ConcatV2":
             return [lookup for part in source.inputs[:-1] for lookup in self.find(part)]
@@ -43,7 +54,8 @@ class LookupFinder:
         source = self._recorder.producer(origin)
         if self._is_invariant(indices):
             return Sharing.PER_SAMPLE if self._is_tiled(indices) else Sharing.SHARED
-        if source is not None and source.type == "SelectV2":  # Keras 3 wraps negative indices around
+        # Keras 3 wraps negative indices around.
+        if source is not None and source.type == "SelectV2":
             origin = self._behind(source.inputs[2], _VIEWS)
             source = self._recorder.producer(origin)
         if source is not None and source.type.startswith("Unique") and origin is source.outputs[0]:
@@ -56,9 +68,13 @@ class LookupFinder:
         if count is None:
             return False
         operations = _value_sources(self._recorder, indices)
-        is_repeated = any(op.type in _REPEATS and _has_rows(op.outputs[0], count) for op in operations)
+        is_repeated = any(
+            op.type in _REPEATS and _has_rows(op.outputs[0], count) for op in operations
+        )
         flatten = self._recorder.producer(self._behind(indices, _VIEWS))
-        looked_up = flatten.inputs[0] if flatten is not None and flatten.type == "Reshape" else indices
+        looked_up = (
+            flatten.inputs[0] if flatten is not None and flatten.type == "Reshape" else indices
+        )
         if not is_repeated and not _has_rows(looked_up, count):
             return False
         self._warn(_AMBIGUOUS)
@@ -66,25 +82,36 @@ class LookupFinder:
             return True
         if looked_up.shape.rank == 1:
             return all(op.type != "Range" for op in operations)
-        return count > 1 and looked_up.shape[1] != count  # neither broadcast over the batch, nor pairs of positions
+        # Neither broadcast over the batch, nor pairs of positions.
+        return count > 1 and looked_up.shape[1] != count
 
     def _behind(self, tensor: tf.Tensor, kinds: tuple[str, ...]) -> tf.Tensor:
-        while (operation := self._recorder.producer(tensor)) is not None and operation.type in kinds:
+        while (
+            operation := self._recorder.producer(tensor)
+        ) is not None and operation.type in kinds:
             tensor = operation.inputs[0]
         return tensor
 
 
-def note_lookups_in_graph(gradient: tf.IndexedSlices, static_count: int | None, warn: Callable[[str], None]) -> None:
-    """Notes the lookups of a gradient in a step that is not analyzed, where any input of the graph may hold samples."""
+def note_lookups_in_graph(
+    gradient: tf.IndexedSlices, static_count: int | None, warn: Callable[[str], None]
+) -> None:
+    """Notes the lookups of a gradient in a step that is not analyzed, where any input of the graph
+    may hold samples.
+    """
     sources = Sources()
 
     def is_constant(indices: tf.Tensor) -> bool:
         return not any(map(_is_input, _value_sources(sources.recorder, indices)))
 
     def is_invariant(indices: tf.Tensor) -> bool:
-        return is_constant(indices) and (indices.shape.is_fully_defined() or Analysis(sources, warn).is_invariant(indices))
+        return is_constant(indices) and (
+            indices.shape.is_fully_defined() or Analysis(sources, warn).is_invariant(indices)
+        )
 
-    lookups = LookupFinder(sources.recorder, is_invariant, static_count, warn).find(gradient.indices)
+    lookups = LookupFinder(sources.recorder, is_invariant, static_count, warn).find(
+        gradient.indices
+    )
     # All ranks must decide alike, although their static shapes differ.
     if any(sharing is Sharing.UNIQUE or is_constant(indices) for indices, sharing in lookups):
         note_lookups(gradient, lookups)
@@ -93,7 +120,11 @@ def note_lookups_in_graph(gradient: tf.IndexedSlices, static_count: int | None, 
 def _is_input(operation: tf.Operation) -> bool:
     if operation.type == "Placeholder":
         return bool(operation.outputs[0].dtype != tf.resource)
-    return bool(operation.op_def.is_stateful) and operation.type not in ("ReadVariableOp", "ResourceGather", "VariableShape")
+    return bool(operation.op_def.is_stateful) and operation.type not in (
+        "ReadVariableOp",
+        "ResourceGather",
+        "VariableShape",
+    )
 
 
 def _has_rows(tensor: tf.Tensor, count: int) -> bool:

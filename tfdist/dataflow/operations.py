@@ -1,4 +1,6 @@
-"""The operation behind a tensor, in a graph or executed eagerly, and how to run it again on other inputs."""
+"""The operation behind a tensor, in a graph or executed eagerly, and how to run it again on other
+inputs.
+"""
 
 import contextlib
 import dataclasses
@@ -52,12 +54,16 @@ class Recorder:
         self._on_read = on_read
 
     def producer(self, tensor: tf.Tensor) -> Operation | None:
-        """The operation that made a tensor; None for an eager one that was made from Python values or before recording began."""
+        """The operation that made a tensor; None for an eager one that was made from Python values
+        or before recording began.
+        """
         return tensor.op if tf.is_symbolic_tensor(tensor) else self._producers.get(id(tensor))
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Records in here; operations that miss the fast path only while `execute` is `execute_with_callbacks`."""
+        """Records in here; operations that miss the fast path only while `execute` is
+        `execute_with_callbacks`.
+        """
         context.context().add_op_callback(self._record)
         try:
             yield
@@ -103,7 +109,12 @@ def label_of(tensor: tf.Tensor) -> Dependence | None:
 def can_replay(operation: Operation) -> bool:
     """Whether running an operation again has no side effect, and gives the same gradient."""
     definition = op_def_registry.get(operation.type)
-    if definition is None or definition.is_stateful or operation.type == "IdentityN" or "PyFunc" in operation.type:
+    if (
+        definition is None
+        or definition.is_stateful
+        or operation.type == "IdentityN"
+        or "PyFunc" in operation.type
+    ):
         return False
     return not any("func" in attr.type for attr in definition.attr)
 
@@ -112,16 +123,31 @@ def replay(operation: Operation, inputs: Sequence[tf.Tensor]) -> list[tf.Tensor]
     """The outputs of an operation on other inputs of the same shapes; active tapes record it."""
     if isinstance(operation, EagerOperation):
         attrs = operation.attrs
-        given = [item for pair in zip(attrs[::2], attrs[1::2], strict=True) if pair[1] is not None for item in pair]
-        outputs = execute.execute(operation.type.encode(), len(operation.outputs), list(inputs), tuple(given), context.context())
+        given = [
+            item
+            for pair in zip(attrs[::2], attrs[1::2], strict=True)
+            if pair[1] is not None
+            for item in pair
+        ]
+        outputs = execute.execute(
+            operation.type.encode(),
+            len(operation.outputs),
+            list(inputs),
+            tuple(given),
+            context.context(),
+        )
         execute.record_gradient(operation.type, list(inputs), attrs, outputs)
         return list(outputs)
     source: tf.Operation = operation
     dtypes = [output.dtype for output in source.outputs]
-    copy = tf.compat.v1.get_default_graph()._create_op_internal(source.type, list(inputs), dtypes, attrs=dict(source.node_def.attr))
+    copy = tf.compat.v1.get_default_graph()._create_op_internal(
+        source.type, list(inputs), dtypes, attrs=dict(source.node_def.attr)
+    )
     for output, original in zip(copy.outputs, source.outputs, strict=True):
         output.set_shape(original.shape)
-    attrs = tuple(item for attr in source.op_def.attr for item in (attr.name, source.get_attr(attr.name)))
+    attrs = tuple(
+        item for attr in source.op_def.attr for item in (attr.name, source.get_attr(attr.name))
+    )
     execute.record_gradient(source.type, list(copy.inputs), attrs, copy.outputs)
     return list(copy.outputs)
 
@@ -137,9 +163,14 @@ def as_recorded(rebuilt: tf.Tensor, original: tf.Tensor) -> tf.Tensor:
     return rebuilt
 
 
-def for_any_batch_size(function: Callable[..., object], samples: Sequence[tf.Tensor]) -> tf.types.experimental.PolymorphicFunction:
-    """A `tf.function` of tensors like `samples`, which does not know the length of their first axis."""
+def for_any_batch_size(
+    function: Callable[..., object], samples: Sequence[tf.Tensor]
+) -> tf.types.experimental.PolymorphicFunction:
+    """A `tf.function` of tensors like `samples`, which does not know the length of their first
+    axis.
+    """
     signature = [tf.TensorSpec([None, *tensor.shape[1:]], tensor.dtype) for tensor in samples]
-    # TensorFlow counts how often the functions of one code object are traced, and would warn of retracing.
+    # TensorFlow counts how often the functions of one code object are traced, and would warn of
+    # retracing.
     function.__code__ = function.__code__.replace(co_name=f"{function.__name__}_{ops.uid()}")
     return tf.function(function, input_signature=signature, autograph=False)

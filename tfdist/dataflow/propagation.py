@@ -1,4 +1,6 @@
-"""How one operation passes on its inputs' dependence on the batch, and which inputs must first become those of one process."""
+"""How one operation passes on its inputs' dependence on the batch, and which inputs must first
+become those of one process.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +21,26 @@ if TYPE_CHECKING:
     from tfdist.dataflow.analysis import Analysis
 
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
-_LAYOUTS = ("Repeat", "Ragged", "bincount")  # the scopes in which TensorFlow lays out a ragged or repeated tensor
+# The scopes in which TensorFlow lays out a ragged or repeated tensor.
+_LAYOUTS = ("Repeat", "Ragged", "bincount")
 _FORMS = {Effect.MAXIMUM: Form.MAXIMUM, Effect.MINIMUM: Form.MINIMUM}
 # The operations that pass a sum or mean on unchanged, or multiplied.
 _PRODUCTS = frozenset("BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul Mul MulNoNan".split())
 _QUOTIENTS = frozenset("Div DivNoNan RealDiv".split())
 _SUMS = frozenset("Add AddN AddV2 BiasAdd Pack Sub".split())
 _OF_FIRST = frozenset(
-    "BroadcastTo CheckNumerics CheckNumericsV2 DiagPart EnsureShape ExpandDims GatherNd GatherV2 Identity MatrixDiagPartV3 Mean Neg"
-    " Pad Reshape Slice Snapshot SplitV Squeeze StopGradient StridedSlice Sum Tile Transpose Unpack UnsortedSegmentSum".split()
+    (
+        "BroadcastTo CheckNumerics CheckNumericsV2 DiagPart EnsureShape ExpandDims GatherNd "
+        "GatherV2 Identity MatrixDiagPartV3 Mean Neg Pad Reshape Slice Snapshot SplitV Squeeze "
+        "StopGradient StridedSlice Sum Tile Transpose Unpack UnsortedSegmentSum"
+    ).split()
 )
 
 
 class Propagation:
-    """The rule for an operation that calls no function, within an analysis that converts values for it."""
+    """The rule for an operation that calls no function, within an analysis that converts values for
+    it.
+    """
 
     def __init__(self, analysis: Analysis) -> None:
         self._analysis = analysis
@@ -47,7 +55,9 @@ class Propagation:
         value = Value(
             self._analysis.output(operation, inputs, index),
             scale.but(
-                is_constant=bool(given) and all(each.is_constant for each in given) and not _is_random(operation),
+                is_constant=bool(given)
+                and all(each.is_constant for each in given)
+                and not _is_random(operation),
                 is_state=operation.type in ("Cast", "Identity") and given[0].is_state,
                 is_random=_is_random(operation) or any(each.is_random for each in given),
                 doubt=next((each.doubt for each in given if each.doubt), ""),
@@ -55,9 +65,17 @@ class Propagation:
         )
         if any(each.form in (Form.SAMPLES, Form.SIZE) for each in given):
             return self._along_batch(operation, inputs, value, index)
-        if operation.type == "Sum" and given[0].is_random and self._analysis.sources.has_read_sizes():
+        if (
+            operation.type == "Sum"
+            and given[0].is_random
+            and self._analysis.sources.has_read_sizes()
+        ):
             return Value(
-                value.tensor, unknown("it sums values derived from random numbers, whose count may be the local batch size")
+                value.tensor,
+                unknown(
+                    "it sums values derived from random numbers, whose count may be the local "
+                    "batch size"
+                ),
             )
         is_partial = any(each.form is Form.PARTIAL for each in given)
         return Value(value.tensor, value.dependence.but(form=Form.PARTIAL)) if is_partial else value
@@ -67,11 +85,18 @@ class Propagation:
         forms = {each.dependence.form for each in inputs}
         is_numeric = operation.type in axes.ELEMENTWISE
         if Form.SAMPLES in forms or (Form.SIZE in forms and not is_numeric):
-            return [self._beside_samples(operation, old, new) for old, new in zip(operation.inputs, inputs, strict=True)]
+            return [
+                self._beside_samples(operation, old, new)
+                for old, new in zip(operation.inputs, inputs, strict=True)
+            ]
         prepared = []
         for arg, (original, value) in enumerate(zip(operation.inputs, inputs, strict=True)):
             is_term = is_numeric or arg in _terms_of(operation)
-            if original.dtype.is_integer and not is_term and (arg or operation.type in ("Fill", "Range") or _is_random(operation)):
+            if (
+                original.dtype.is_integer
+                and not is_term
+                and (arg or operation.type in ("Fill", "Range") or _is_random(operation))
+            ):
                 value = self._beside_samples(operation, original, value)  # a shape or an index
             elif value.dependence.form is Form.SIZE:
                 value = Value(value.tensor, sizes.as_number(value.dependence))
@@ -85,43 +110,69 @@ class Propagation:
         dependence, is_numeric = value.dependence, operation.type in axes.ELEMENTWISE
         if dependence.form is Form.SIZE and is_numeric:
             if original.dtype.is_floating:
-                return self._beside_samples(operation, original, Value(value.tensor, sizes.as_number(dependence)))
-            return Value(value.tensor, Dependence())  # arithmetic on positions within the replica's samples
+                return self._beside_samples(
+                    operation, original, Value(value.tensor, sizes.as_number(dependence))
+                )
+            # Arithmetic on positions within the replica's samples.
+            return Value(value.tensor, Dependence())
         is_changed = value.tensor is not original and not self._analysis.is_inlining
-        if dependence.form in (Form.SAMPLES, Form.SIZE) or not (is_changed or dependence.form in REDUCED):
+        if dependence.form in (Form.SAMPLES, Form.SIZE) or not (
+            is_changed or dependence.form in REDUCED
+        ):
             return value
         is_float = original.dtype.is_floating
         if dependence.doubt or self._analysis.keeps_statistics_local:
             return Value(
-                value.tensor if self._analysis.is_inlining else original, Dependence(doubt=dependence.doubt if is_float else "")
+                value.tensor if self._analysis.is_inlining else original,
+                Dependence(doubt=dependence.doubt if is_float else ""),
             )
         if not is_float and not is_numeric:
             # Shapes and indices must fit the replica's own samples.
             if is_changed or dependence.form is Form.MAXIMUM:
                 self._analysis.warn(
-                    "a shape or an index in it is computed from all samples of the batch, such as the longest length"
+                    "a shape or an index in it is computed from all samples of the batch, such "
+                    "as the longest length"
                 )
             return Value(value.tensor if self._analysis.is_inlining else original, Dependence())
         self._analysis.has_used_statistics = True
         return self._analysis.exact(value)
 
-    def _linearize(self, operation: Operation, inputs: list[Value]) -> tuple[list[Value], Dependence]:
-        """Makes the inputs exact that the operation is not linear in; also returns the degree and factor of its result."""
+    def _linearize(
+        self, operation: Operation, inputs: list[Value]
+    ) -> tuple[list[Value], Dependence]:
+        """Makes the inputs exact that the operation is not linear in; also returns the degree and
+        factor of its result.
+        """
         if operation.type in _PRODUCTS | _QUOTIENTS:
-            partial = [arg for arg, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL]
+            partial = [
+                arg for arg, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL
+            ]
             is_quotient = operation.type in _QUOTIENTS
             # The largest stays local, so that the least is sent.
-            kept = 0 if is_quotient else max(partial, key=lambda arg: inputs[arg].tensor.shape.num_elements() or 0, default=0)
-            inputs = [self._argument(each) if arg in partial and arg != kept else each for arg, each in enumerate(inputs)]
+            kept = (
+                0
+                if is_quotient
+                else max(
+                    partial, key=lambda arg: inputs[arg].tensor.shape.num_elements() or 0, default=0
+                )
+            )
+            inputs = [
+                self._argument(each) if arg in partial and arg != kept else each
+                for arg, each in enumerate(inputs)
+            ]
             product = _product(operation, [each.dependence for each in inputs])
             return inputs, product.but(degree=0) if _has_doubt(inputs) else product
         args = _terms_of(operation)
         inputs = [each if arg in args else self._argument(each) for arg, each in enumerate(inputs)]
         terms = [arg for arg in args if not inputs[arg].dependence.is_zero]
         if len({inputs[arg].dependence.scale for arg in terms}) > 1:
-            if self._analysis.conversions is None and all(_is_part_of_sum(inputs[arg].dependence) for arg in terms):
+            if self._analysis.conversions is None and all(
+                _is_part_of_sum(inputs[arg].dependence) for arg in terms
+            ):
                 return inputs, Dependence(degree=1)
-            is_local = operation.outputs[0].dtype.is_floating and all(each.dependence.form is not Form.SAMPLES for each in inputs)
+            is_local = operation.outputs[0].dtype.is_floating and all(
+                each.dependence.form is not Form.SAMPLES for each in inputs
+            )
             common = (
                 self._analysis.conversions.step_degree
                 if self._analysis.conversions is not None and is_local and not _has_doubt(inputs)
@@ -129,50 +180,90 @@ class Propagation:
             )
             for arg in terms:
                 if is_local and (conversions := self._analysis.conversions) is not None:
-                    inputs[arg] = Value(inputs[arg].tensor, conversions.settle(inputs[arg].dependence))
-                inputs[arg] = self._analysis.rescale(inputs[arg], common) if is_local else self._argument(inputs[arg])
+                    inputs[arg] = Value(
+                        inputs[arg].tensor, conversions.settle(inputs[arg].dependence)
+                    )
+                inputs[arg] = (
+                    self._analysis.rescale(inputs[arg], common)
+                    if is_local
+                    else self._argument(inputs[arg])
+                )
         found = [inputs[arg].dependence for arg in terms]
         if not found:
             return inputs, Dependence(is_zero=bool(args))
         variable = [each for each in found if not each.is_constant] or found
         degree, factor = found[0].scale if len(found) > 1 else (found[0].degree, found[0].factor)
         sets = [each.constants for each in variable if each.constants is not None]
-        constants = frozenset.intersection(*sets) if len(sets) == len(variable) else None  # those that all terms have
-        return inputs, Dependence(degree=degree, factor=factor, constants=constants, summed=variable[0].summed)
+        # Those that all terms have.
+        constants = frozenset.intersection(*sets) if len(sets) == len(variable) else None
+        return inputs, Dependence(
+            degree=degree, factor=factor, constants=constants, summed=variable[0].summed
+        )
 
     def _argument(self, value: Value) -> Value:
-        """The argument of a function that is not linear. The number of replicas, as in `sqrt(replicas)`, is meant as it is."""
+        """The argument of a function that is not linear.
+
+        The number of replicas, as in `sqrt(replicas)`, is meant as it is.
+        """
         if value.dependence.form is Form.SIZE:
             return value
         if value.dependence.is_invariant or value.dependence.doubt:
             return Value(value.tensor, value.dependence.but(degree=0, factor=1, constants=None))
         return self._analysis.exact(value)
 
-    def _along_batch(self, operation: Operation, inputs: list[Value], value: Value, index: int) -> Value:
+    def _along_batch(
+        self, operation: Operation, inputs: list[Value], value: Value, index: int
+    ) -> Value:
         given, result = [each.dependence for each in inputs], value.dependence
         flow = axes.follow(operation, given, index)
         batched = [each for each in given if each.form is Form.SAMPLES]
         self._analysis.has_guessed |= bool(batched) and operation.type not in axes.RULES
         is_certain = flow.is_certain and all(each.is_certain for each in batched)
-        is_regular = all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
+        is_regular = (
+            all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
+        )
         if _reduces_ragged_rows(operation):
             flow = Flow(Effect.KEPT)
-        if flow.effect is Effect.SUMMED and operation.type in axes.SCATTERS and self._analysis.sources.has_read_sizes():
+        if (
+            flow.effect is Effect.SUMMED
+            and operation.type in axes.SCATTERS
+            and self._analysis.sources.has_read_sizes()
+        ):
             flow = Flow(Effect.UNKNOWN)  # the number of bins may be the local batch size
         if flow.effect is Effect.COMPARED:
             self._refuse_comparison(operation, is_certain=is_certain and is_regular)
             return Value(value.tensor, result.but(form=Form.SAMPLES, is_certain=False))
         if flow.effect is Effect.KEPT:
             shape = operation.outputs[index].shape
-            result = result.but(is_stacked=any(each.is_stacked for each in batched) or operation.type in ("ConcatV2", "Tile"))
-            is_certain |= bool(shape.rank) and [axis for axis, length in enumerate(shape) if length is None] == [flow.axis]
-            return Value(value.tensor, result.but(form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular))
+            result = result.but(
+                is_stacked=any(each.is_stacked for each in batched)
+                or operation.type in ("ConcatV2", "Tile")
+            )
+            is_certain |= bool(shape.rank) and [
+                axis for axis, length in enumerate(shape) if length is None
+            ] == [flow.axis]
+            return Value(
+                value.tensor,
+                result.but(
+                    form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular
+                ),
+            )
         if flow.effect is Effect.UNKNOWN:
-            return Value(value.tensor, unknown(f"the effect of {operation.type} on the samples of a batch is unknown"))
+            return Value(
+                value.tensor,
+                unknown(f"the effect of {operation.type} on the samples of a batch is unknown"),
+            )
         if flow.effect in _FORMS:
-            is_bookkeeping = not value.tensor.dtype.is_floating and any(scope in operation.name for scope in _LAYOUTS)
-            return Value(value.tensor, Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]))
-        result = result.but(form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements())
+            is_bookkeeping = not value.tensor.dtype.is_floating and any(
+                scope in operation.name for scope in _LAYOUTS
+            )
+            return Value(
+                value.tensor,
+                Dependence() if is_bookkeeping else result.but(form=_FORMS[flow.effect]),
+            )
+        result = result.but(
+            form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements()
+        )
         if flow.effect is Effect.SUMMED:
             return Value(value.tensor, result.but(degree=0 if result.doubt else result.degree + 1))
         if is_regular or result.doubt or not value.tensor.dtype.is_floating:
@@ -180,20 +271,26 @@ class Propagation:
         if self._analysis.conversions is None:
             raise CannotConvertError
         # A mean over what a mask has left: each replica counts by how many values it has.
-        count = Value(tf.cast(tf.size(inputs[0].tensor), tf.float32), Dependence(Form.PARTIAL, degree=1))
+        count = Value(
+            tf.cast(tf.size(inputs[0].tensor), tf.float32), Dependence(Form.PARTIAL, degree=1)
+        )
         weight = tf.math.divide_no_nan(count.tensor, self._analysis.exact(count).tensor)
-        return Value(multiply(value.tensor, weight), result.but(degree=result.degree + 1, constants=None))
+        return Value(
+            multiply(value.tensor, weight), result.but(degree=result.degree + 1, constants=None)
+        )
 
     def _refuse_comparison(self, operation: Operation, *, is_certain: bool) -> None:
         if not is_certain:
             self._analysis.warn(
-                f"{operation.type} may combine different samples of a batch, of which each replica sees only its own"
+                f"{operation.type} may combine different samples of a batch, of which each "
+                "replica sees only its own"
             )
             return
         raise UnsupportedStepError(
-            "The step compares samples of a batch with each other, and each replica sees only its own. Compare them in a "
-            "keras.losses.Loss, which receives the global batch, or first collect them with "
-            f"tf.distribute.get_replica_context().all_gather. To compare within each replica on purpose, {OVERRIDE}.",
+            "The step compares samples of a batch with each other, and each replica sees only "
+            "its own. Compare them in a keras.losses.Loss, which receives the global batch, or "
+            "first collect them with tf.distribute.get_replica_context().all_gather. To compare "
+            f"within each replica on purpose, {OVERRIDE}.",
             operation=operation.type,
             name=operation.name,
             input_shapes=[tuple(each.shape) for each in operation.inputs],
@@ -201,7 +298,9 @@ class Propagation:
 
 
 def _terms_of(operation: Operation) -> range:
-    """The inputs that an operation is jointly linear in; empty for products, quotients and all else."""
+    """The inputs that an operation is jointly linear in; empty for products, quotients and all
+    else.
+    """
     kind, count = operation.type, len(operation.inputs)
     if kind in _SUMS or kind == "ConcatV2":
         return range(count - (kind == "ConcatV2"))
@@ -214,7 +313,9 @@ def _terms_of(operation: Operation) -> range:
 
 
 def _product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
-    """Degree, factor and constants of a product or quotient, in which at most one input is a sum or mean."""
+    """Degree, factor and constants of a product or quotient, in which at most one input is a sum or
+    mean.
+    """
     powers = (1, -1) if operation.type in _QUOTIENTS else (1,) * len(inputs)
     constants: set[float] | None = None
     for tensor, each, power in zip(operation.inputs, inputs, powers, strict=True):
@@ -223,7 +324,9 @@ def _product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
             value = tf.get_static_value(tensor)
             found = frozenset({math.nan if value is None else abs(value).item()})
         if found is not None:
-            constants = (constants or set()) | {number**power if number else math.nan for number in found}
+            constants = (constants or set()) | {
+                number**power if number else math.nan for number in found
+            }
     return Dependence(
         degree=sum(each.degree * power for each, power in zip(inputs, powers, strict=True)),
         factor=math.prod(each.factor**power for each, power in zip(inputs, powers, strict=True)),
@@ -233,14 +336,27 @@ def _product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
 
 
 def _keeps_maximum(operation: Operation, inputs: list[Value]) -> bool:
-    """Whether a longest length is only shifted or bounded. It may yet become a shape, for which it must not be all-reduced."""
+    """Whether a longest length is only shifted or bounded.
+
+    It may yet become a shape, for which it must not be all-reduced.
+    """
     others = [each.dependence for each in inputs if each.dependence.form is not Form.MAXIMUM]
-    is_monotonic = operation.type in ("AddV2", "Cast", "Identity", "Maximum") and operation.outputs[0].dtype.is_integer
-    return is_monotonic and len(others) == len(inputs) - 1 and all(each.is_invariant for each in others)
+    is_monotonic = (
+        operation.type in ("AddV2", "Cast", "Identity", "Maximum")
+        and operation.outputs[0].dtype.is_integer
+    )
+    return (
+        is_monotonic
+        and len(others) == len(inputs) - 1
+        and all(each.is_invariant for each in others)
+    )
 
 
 def _reduces_ragged_rows(operation: Operation) -> bool:
-    """Whether it reduces each row of a ragged tensor. A static number of rows would pass for bins that all replicas share."""
+    """Whether it reduces each row of a ragged tensor.
+
+    A static number of rows would pass for bins that all replicas share.
+    """
     if not isinstance(operation, tf.Operation) or not operation.type.startswith("UnsortedSegment"):
         return False
     return "RaggedSplitsToSegmentIds" in operation.inputs[1].op.name
@@ -252,8 +368,12 @@ def _has_doubt(inputs: list[Value]) -> bool:
 
 
 def _is_part_of_sum(term: Dependence) -> bool:
-    """A sum, or what is divided by the number of replicas: as they are, the replicas' terms add up where each has samples."""
-    return term.form is not Form.SAMPLES and (term.scale == (1, 1) or (term.degree == 0 and term.factor < 1))
+    """A sum, or what is divided by the number of replicas: as they are, the replicas' terms add up
+    where each has samples.
+    """
+    return term.form is not Form.SAMPLES and (
+        term.scale == (1, 1) or (term.degree == 0 and term.factor < 1)
+    )
 
 
 def _is_random(operation: Operation) -> bool:

@@ -20,8 +20,9 @@ Number = int | float
 class Reading:
     """One reading of `num_replicas_in_sync` by the user's code.
 
-    Python computes `1.0 / count` and `float(count)` without asking the count, so the result cannot be recognized. A reading that
-    was seen to be used otherwise is explained; one that is not may hide in any constant.
+    Python computes `1.0 / count` and `float(count)` without asking the count, so the result cannot
+    be recognized. A reading that was seen to be used otherwise is explained; one that is not may
+    hide in any constant.
     """
 
     replicas: int
@@ -45,13 +46,23 @@ class _Tracked:
         self.reading.is_explained = True
         return self.plain()
 
-    def _combine(self, function: Callable[[Number, Number], Number], other: Number, power: int, *, is_left: bool) -> Number:
+    def _combine(
+        self,
+        function: Callable[[Number, Number], Number],
+        other: Number,
+        power: int,
+        *,
+        is_left: bool,
+    ) -> Number:
         if not isinstance(other, int | float):
             return NotImplemented
         plain = other._explained() if isinstance(other, _Tracked) else other
-        result = function(self._explained(), plain) if is_left else function(plain, self._explained())
+        result = (
+            function(self._explained(), plain) if is_left else function(plain, self._explained())
+        )
         if power == 1 and isinstance(result, int):
-            return result  # such as a global batch size, which is a constant of the training like any other
+            # Such as a global batch size, which is a constant of the training like any other.
+            return result
         return _track(result, self.reading, self.factor**power)
 
     def __mul__(self, other: Number) -> Number:
@@ -99,8 +110,12 @@ def _track(value: Number, reading: Reading, factor: float) -> Number:
 
 
 def as_tensor(number: object, dtype: tf.DType) -> object:
-    """A number that was made of the replicas as a tensor that is recognized; anything else as it is."""
-    return tf.convert_to_tensor(number, dtype_hint=dtype) if isinstance(number, _Tracked) else number
+    """A number that was made of the replicas as a tensor that is recognized; anything else as it
+    is.
+    """
+    return (
+        tf.convert_to_tensor(number, dtype_hint=dtype) if isinstance(number, _Tracked) else number
+    )
 
 
 def replica_count(reading: Reading) -> int:
@@ -119,7 +134,9 @@ def _label_constants(patch: Patch) -> None:
         if not isinstance(value, _Tracked):
             return original(value, *args, **kwargs)
         # Eager operations outside of a step are not recorded, so the label may be lost there.
-        is_followed = not tf.executing_eagerly() or (tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context())
+        is_followed = not tf.executing_eagerly() or (
+            tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context()
+        )
         tensor = original(value._explained() if is_followed else value.plain(), *args, **kwargs)
         label(tensor, Dependence(factor=value.factor))
         return tensor
@@ -130,4 +147,6 @@ def _label_constants(patch: Patch) -> None:
 
         # A configuration that holds the number must stay writable.
         for dumper in (yaml.SafeDumper, yaml.Dumper):
-            dumper.add_multi_representer(_Tracked, lambda self, number: self.represent_data(number.plain()))
+            dumper.add_multi_representer(
+                _Tracked, lambda self, number: self.represent_data(number.plain())
+            )

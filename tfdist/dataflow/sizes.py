@@ -12,8 +12,10 @@ from tfdist.dataflow.operations import Operation
 
 MEASURES = ("Shape", "ShapeN", "Size")
 _ARITHMETIC = frozenset(
-    "Add AddV2 Cast ConcatV2 ExpandDims FloorDiv FloorMod GatherV2 Identity Maximum Minimum Mul Neg Pack Prod Reshape SelectV2"
-    " Slice Squeeze StopGradient StridedSlice Sub Unpack".split()
+    (
+        "Add AddV2 Cast ConcatV2 ExpandDims FloorDiv FloorMod GatherV2 Identity Maximum Minimum "
+        "Mul Neg Pack Prod Reshape SelectV2 Slice Squeeze StopGradient StridedSlice Sub Unpack"
+    ).split()
 )
 _ASSUMED_RANK = 8
 
@@ -23,29 +25,49 @@ def measure(kind: str, tensor: tf.Tensor, source: Dependence) -> Dependence:
     if source.form is not Form.SAMPLES:
         return Dependence()
     rank = tensor.shape.rank or _ASSUMED_RANK
-    degrees = (1.0,) if kind == "Size" else tuple(float(axis == source.axis) for axis in range(rank))
-    return Dependence(Form.SIZE, degrees=degrees, is_regular=source.is_regular, is_certain=source.is_certain)
+    degrees = (
+        (1.0,) if kind == "Size" else tuple(float(axis == source.axis) for axis in range(rank))
+    )
+    return Dependence(
+        Form.SIZE, degrees=degrees, is_regular=source.is_regular, is_certain=source.is_certain
+    )
 
 
 def is_arithmetic(operation: Operation, inputs: Sequence[Dependence]) -> bool:
-    """Whether an operation computes integers from sizes, as opposed to making a tensor of that size."""
+    """Whether an operation computes integers from sizes, as opposed to making a tensor of that
+    size.
+    """
     is_shape_argument = operation.type == "Reshape" and inputs[0].form is not Form.SIZE
     output = operation.outputs[0]
     # A shape that was cast to floats as a whole is still taken apart.
-    is_of_vector = operation.type in ("Cast", "GatherV2", "Prod", "StridedSlice", "Unpack") and operation.inputs[0].shape.rank == 1
-    is_number = output.dtype.is_integer or (is_of_vector and output.dtype.is_floating and inputs[0].form is Form.SIZE)
-    return operation.type in _ARITHMETIC and is_number and (output.shape.rank or 0) <= 1 and not is_shape_argument
+    is_of_vector = (
+        operation.type in ("Cast", "GatherV2", "Prod", "StridedSlice", "Unpack")
+        and operation.inputs[0].shape.rank == 1
+    )
+    is_number = output.dtype.is_integer or (
+        is_of_vector and output.dtype.is_floating and inputs[0].form is Form.SIZE
+    )
+    return (
+        operation.type in _ARITHMETIC
+        and is_number
+        and (output.shape.rank or 0) <= 1
+        and not is_shape_argument
+    )
 
 
 def compute(operation: Operation, inputs: Sequence[Dependence], index: int) -> Dependence:
     """One output of an operation for which `is_arithmetic` holds."""
-    degrees = _degrees(operation, [_elements(*pair) for pair in zip(operation.inputs, inputs, strict=True)], index)
+    degrees = _degrees(
+        operation, [_elements(*pair) for pair in zip(operation.inputs, inputs, strict=True)], index
+    )
     if not any(degrees):
         return Dependence()
     sizes = [each for each in inputs if each.form is Form.SIZE]
     return Dependence(
         Form.SIZE,
-        factor=math.prod(each.factor for each in inputs) if operation.type == "Mul" else sizes[0].factor,
+        factor=math.prod(each.factor for each in inputs)
+        if operation.type == "Mul"
+        else sizes[0].factor,
         degrees=tuple(degrees),
         is_regular=all(each.is_regular for each in sizes),
         is_certain=all(each.is_certain for each in sizes),
@@ -56,8 +78,11 @@ def as_number(size: Dependence) -> Dependence:
     """A size that enters a computation as a number."""
     degree = max(size.degrees) if len(set(size.degrees)) == 1 else math.nan
     if math.isnan(degree) or (not size.is_regular and degree != 1):
-        return Dependence(Form.PARTIAL, doubt="it uses a number that is derived from the local batch size")
-    # The length of a filtered batch is known to its replica alone, but the replicas' lengths add up.
+        return Dependence(
+            Form.PARTIAL, doubt="it uses a number that is derived from the local batch size"
+        )
+    # The length of a filtered batch is known to its replica alone, but the replicas' lengths add
+    # up.
     return Dependence(Form.SHARED if size.is_regular else Form.PARTIAL, degree, size.factor)
 
 
@@ -79,7 +104,9 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
     if kind == "Prod":
         return [first.sum()]
     if kind in ("GatherV2", "Slice", "StridedSlice"):
-        positions = static_slice(operation) if kind == "StridedSlice" else _positions(operation, len(first))
+        positions = (
+            static_slice(operation) if kind == "StridedSlice" else _positions(operation, len(first))
+        )
         return [math.nan] if positions is None else list(np.ravel(first[positions]))
     if kind == "SelectV2" or len({len(each) for each in inputs} - {1}) > 1:
         return [math.nan] * max(map(len, inputs))

@@ -1,4 +1,6 @@
-"""Where the analysis of a step begins: constants, captured tensors, the arguments of functions, and variables."""
+"""Where the analysis of a step begins: constants, captured tensors, the arguments of functions, and
+variables.
+"""
 
 import re
 from collections.abc import Callable
@@ -19,8 +21,10 @@ class Sources:
 
     Attributes:
         recorder: Records the step if it runs eagerly.
-        has_read_sizes: Returns whether Python constants may have been computed from the local batch.
-        reads_metrics: Whether a metric's state is taken for the partial sum that it is; else it is left alone.
+        has_read_sizes: Returns whether Python constants may have been computed from the local
+            batch.
+        reads_metrics: Whether a metric's state is taken for the partial sum that it is; else it is
+            left alone.
     """
 
     def __init__(self, has_read_sizes: Callable[[], bool] = lambda: False) -> None:
@@ -31,7 +35,9 @@ class Sources:
         self._captures: dict[tf.Graph, dict[int, tf.Tensor]] = {}
 
     def captured(self, tensor: tf.Tensor) -> tf.Tensor | None:
-        """The outer tensor that a placeholder or constant of a function's graph stands for, if any."""
+        """The outer tensor that a placeholder or constant of a function's graph stands for, if
+        any.
+        """
         graph = tensor.graph
         known = self._captures.get(graph, {})
         if id(tensor) not in known and len(known) != len(getattr(graph, "internal_captures", ())):
@@ -45,13 +51,25 @@ class Sources:
             handle = self.handle(operation.inputs[0])
             if self.reads_metrics and is_metric_state(handle):
                 return Dependence(Form.PARTIAL, degree=1)
-            return self._written.get(id(handle), _STATE) if tf.is_symbolic_tensor(tensor) else _STATE
+            return (
+                self._written.get(id(handle), _STATE) if tf.is_symbolic_tensor(tensor) else _STATE
+            )
         if operation is not None and operation.type == "Placeholder":
             # An argument of a function that is being traced: its caller is not known yet.
-            is_batch = tensor.shape.rank is None or (tensor.shape.rank > 0 and tensor.shape[0] is None)
-            return Dependence(Form.SAMPLES, is_certain=False) if is_batch and tensor.dtype != tf.resource else Dependence()
-        is_number = tensor.shape.num_elements() == 1 and (tensor.dtype.is_floating or tensor.dtype.is_integer)
-        return Dependence(is_constant=True, is_zero=is_number and not np.any(tf.get_static_value(tensor)))
+            is_batch = tensor.shape.rank is None or (
+                tensor.shape.rank > 0 and tensor.shape[0] is None
+            )
+            return (
+                Dependence(Form.SAMPLES, is_certain=False)
+                if is_batch and tensor.dtype != tf.resource
+                else Dependence()
+            )
+        is_number = tensor.shape.num_elements() == 1 and (
+            tensor.dtype.is_floating or tensor.dtype.is_integer
+        )
+        return Dependence(
+            is_constant=True, is_zero=is_number and not np.any(tf.get_static_value(tensor))
+        )
 
     def handle(self, tensor: tf.Tensor) -> tf.Tensor:
         """The eager handle of a variable, given the one of a graph."""
@@ -76,10 +94,14 @@ class Sources:
 
     @staticmethod
     def called_graphs(operation: Operation) -> list[tf.Graph]:
-        """The graphs that compute an operation's outputs: those of its branches, or the body of its loop; empty if not known."""
+        """The graphs that compute an operation's outputs: those of its branches, or the body of its
+        loop; empty if not known.
+        """
         graphs = called_graphs(operation) if isinstance(operation, tf.Operation) else []
         graphs = graphs[1:] if "While" in operation.type else graphs
-        is_known = all(graph is not None and len(graph.outputs) >= len(operation.outputs) for graph in graphs)
+        is_known = all(
+            graph is not None and len(graph.outputs) >= len(operation.outputs) for graph in graphs
+        )
         return graphs if is_known else []
 
     @staticmethod
@@ -89,7 +111,9 @@ class Sources:
 
 
 def declare_metric_state(handle: tf.Tensor) -> None:
-    """Declares that a handle is one replica's copy of a variable that is summed over replicas when it is read."""
+    """Declares that a handle is one replica's copy of a variable that is summed over replicas when
+    it is read.
+    """
     handle.tfdist_is_summed = True
 
 

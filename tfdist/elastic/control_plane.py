@@ -47,7 +47,8 @@ class ElasticControlPlane(ControlPlane):
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         def broadcast() -> np.ndarray:
             received = self.plain.broadcast_array(array, root)
-            self.plain.all_gather_array(np.zeros(1, np.int8))  # or the root could be two collectives ahead
+            # Or the root could be two collectives ahead.
+            self.plain.all_gather_array(np.zeros(1, np.int8))
             return received
 
         return self._retried(broadcast)

@@ -38,19 +38,27 @@ class Departures:
         *,
         is_mpi: bool,
     ) -> None:
-        self._members, self._mesh, self._group, self._coordinator = members, members.mesh, group, coordinator
+        self._members, self._mesh, self._group, self._coordinator = (
+            members,
+            members.mesh,
+            group,
+            coordinator,
+        )
         self._position, self._min_ranks, self._is_mpi = position, min_ranks, is_mpi
         self._has_trained = self._limits_stalls = self._has_raised = self._has_left = False
         self._strategy_number = next(_strategy_numbers)
         atexit.register(self._exit)
-        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))  # a child process is not this rank
+        # A child process is not this rank.
+        os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))
 
     def begin_fit(self) -> None:
         self._has_trained = self._has_raised = False
         self.record()
 
     def limit_stalls(self) -> None:
-        """From the first step of a `fit` on, evicts ranks that stall or have raised; before it, one may be working alone."""
+        """From the first step of a `fit` on, evicts ranks that stall or have raised; before it, one
+        may be working alone.
+        """
         self._mesh.failed_ranks = self._failed_ranks
         if self._mesh.patience_s == math.inf:
             self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
@@ -66,23 +74,33 @@ class Departures:
             self._mesh.announce({"failed": [self._strategy_number, *self._position()]})
 
     def _failed_ranks(self, age_s: float) -> list[int]:
-        """The ranks on which this `fit` raised that long ago, without the operation that this rank is in."""
+        """The ranks on which this `fit` raised that long ago, without the operation that this rank
+        is in.
+        """
         (fit, committed), before_s = self._position(), time.monotonic() - age_s
         return [
             rank
             for rank, (time_s, (*their_fit, their_committed)) in self._mesh.failures.copy().items()
-            if their_fit == [self._strategy_number, fit] and their_committed <= committed and time_s <= before_s
+            if their_fit == [self._strategy_number, fit]
+            and their_committed <= committed
+            and time_s <= before_s
         ]
 
     def record(self) -> None:
         """Records the outcome so far, since a rank that is killed cannot."""
-        record_outcome("saving" if self._saves() else "trained" if self._has_trained else "training")
+        record_outcome(
+            "saving" if self._saves() else "trained" if self._has_trained else "training"
+        )
 
     def _saves(self) -> bool:
-        return self._has_trained and self._group.rank == 0  # the script saves the model, which the other ranks cannot see
+        # The script saves the model, which the other ranks cannot see.
+        return self._has_trained and self._group.rank == 0
 
     def remove_preempted(self, hand_over: Callable[[bool], None] = lambda leaves: None) -> bool:
-        """See `Recovery.remove_preempted`; all ranks call it between two steps, and then `hand_over` before any leaves."""
+        """See `Recovery.remove_preempted`.
+
+        All ranks call it between two steps, and then `hand_over` before any leaves.
+        """
         time.sleep(_SIGNAL_SKEW_S)
         leaves = self._coordinator.is_preempted
         remaining = self._coordinator.barrier("count the preempted ranks", not leaves)
@@ -90,33 +108,54 @@ class Departures:
             return False
         hand_over(leaves)
         if leaves:
-            _log.warning("Rank %d is preempted, and leaves the job to the other %d.", self._group.rank, remaining)
+            _log.warning(
+                "Rank %d is preempted, and leaves the job to the other %d.",
+                self._group.rank,
+                remaining,
+            )
             self._mesh.leave_group()
             self._has_left = True
             raise SystemExit(PREEMPTED)
         if remaining < self._group.size:
             self._mesh.mark_broken()
-        self._coordinator.barrier("continue without the preempted ranks")  # reconfigures, so that no step is repeated
+        # Reconfigures, so that no step is repeated.
+        self._coordinator.barrier("continue without the preempted ranks")
         return True
 
     def end_if_too_few(self, save: Callable[[], bool]) -> None:
-        """Ends the job below `--min-np`, with a checkpoint if possible; the code after a `fit` may run on fewer ranks."""
-        if self._has_trained or self._members.is_joining or self._group.size >= (self._min_ranks() or 1):
+        """Ends the job below `--min-np`, with a checkpoint if possible.
+
+        The code after a `fit` may run on fewer ranks.
+        """
+        if (
+            self._has_trained
+            or self._members.is_joining
+            or self._group.size >= (self._min_ranks() or 1)
+        ):
             return
         _log.error(
             "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._group.size, self._min_ranks(),
-            "Restart the script to resume from here." if save() else "Within a `fit`, CheckpointAndResume would save it.",
+            "Restart the script to resume from here." if save() else (
+                "Within a `fit`, CheckpointAndResume would save it."
+),
         )  # fmt: skip
         record_outcome("interrupted")
         raise SystemExit(TOO_FEW)
 
     def _exit(self) -> None:
-        """Leaves the group at exit; or reports by the exit code a failure that the job cannot recover from."""
-        if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):  # within a `fit` it counts as lost
+        """Leaves the group at exit; or reports by the exit code a failure that the job cannot
+        recover from.
+        """
+        # Within a `fit` it counts as lost.
+        if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):
             if self._saves():
                 record_outcome("saved", only_after="saving")
             self._mesh.leave_group()
-        elif self._is_mpi and (self._has_left or self._mesh.is_evicted() or (self._has_raised and self._do_others_continue())):
+        elif self._is_mpi and (
+            self._has_left
+            or self._mesh.is_evicted()
+            or (self._has_raised and self._do_others_continue())
+        ):
             # Open MPI reports a rank as lost only if it is killed or exits with 0.
             _flush()
             if not self._has_left:
@@ -132,7 +171,9 @@ class Departures:
         for _ in range(round(_FAIL_ALIKE_S / _POLL_S)):
             if self._mesh.is_evicted():  # also reads their messages
                 return True
-            if self._mesh._watched.keys() <= {rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit}:
+            if self._mesh._watched.keys() <= {
+                rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit
+            }:
                 return False
             time.sleep(_POLL_S)
         return True

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 
 class JoinCallback(keras.callbacks.Callback):
-    """The first callback: tracks the training position, and on a joining worker resumes from that of the job.
+    """The first callback: tracks the training position, and on a joining worker resumes from that
+    of the job.
 
     ```
     worker    builds the model, and runs one step alone to trace it          the job trains
@@ -74,7 +75,8 @@ class JoinCallback(keras.callbacks.Callback):
     @functools.cached_property
     def _validation_data(self) -> object:
         return as_iterated(
-            self._call.arguments.get("validation_data"), runner_of(self.model.distribute_strategy).group.global_world
+            self._call.arguments.get("validation_data"),
+            runner_of(self.model.distribute_strategy).group.global_world,
         )
 
     def _times_validated(self) -> int:
@@ -82,7 +84,8 @@ class JoinCallback(keras.callbacks.Callback):
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch, self._stage = epoch, "epoch begins"
-        self._validated = self._times_validated()  # before this epoch's data, which may share its shuffle
+        # Before this epoch's data, which may share its shuffle.
+        self._validated = self._times_validated()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._batch, self._stage = batch, "step"
@@ -92,7 +95,9 @@ class JoinCallback(keras.callbacks.Callback):
             callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
 
     def begin_first_step(self, batch: int, logs: object = None) -> None:
-        """Starts the first step of a worker that has joined; called after all `on_train_batch_begin`."""
+        """Starts the first step of a worker that has joined; called after all
+        `on_train_batch_begin`.
+        """
         if self._received:
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
@@ -101,7 +106,11 @@ class JoinCallback(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         # A federated round is not over when this rank's data is.
-        steps = None if runner_of(self.model.distribute_strategy).sync.has_client_data else self.params.get("steps")
+        steps = (
+            None
+            if runner_of(self.model.distribute_strategy).sync.has_client_data
+            else self.params.get("steps")
+        )
         self._stage = "epoch is over" if batch + 1 >= (steps or math.inf) else "between steps"
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
@@ -115,25 +124,43 @@ class JoinCallback(keras.callbacks.Callback):
 
     def variables(self) -> list[tf.Variable]:
         """The variables that a joining worker receives."""
-        return [*training_variables_of(self.model), *runner_of(self.model.distribute_strategy).sync.variables()]
+        return [
+            *training_variables_of(self.model),
+            *runner_of(self.model.distribute_strategy).sync.variables(),
+        ]
 
     def job_state(self) -> dict[str, object]:
         """The rest of the state that it receives."""
         position = self._call.epochs.position_within_epoch(self._epoch, self._batch)
         callbacks = fit_callbacks()
-        states = {"callbacks": callback_states.collect(callbacks), "replicated": callback_states.collect_replicated(callbacks)}
+        states = {
+            "callbacks": callback_states.collect(callbacks),
+            "replicated": callback_states.collect_replicated(callbacks),
+        }
         callback_states.check_serializable([*states["callbacks"], *states["replicated"]])
-        return {**states, "position": position, "validated": self._validated, "random": random_state()}
+        return {
+            **states,
+            "position": position,
+            "validated": self._validated,
+            "random": random_state(),
+        }
 
     def save(self) -> bool:
-        """Asks the callbacks for a checkpoint of the current position; returns whether one was written."""
+        """Asks the callbacks for a checkpoint of the current position.
+
+        Returns whether one was written.
+        """
         position = self._current_position()
         with within(self._call):
             savers = [callback for callback in fit_callbacks() if hasattr(callback, "save_now")]
-            return position is not None and any([callback.save_now(position) for callback in savers])
+            return position is not None and any(
+                [callback.save_now(position) for callback in savers]
+            )
 
     def _current_position(self) -> TrainingPosition | None:
-        """The position from which a restart could resume; None between steps, where the last checkpoint must do."""
+        """The position from which a restart could resume; None between steps, where the last
+        checkpoint must do.
+        """
         epochs = self._call.epochs
         if self._stage == "step":
             return epochs.position_within_epoch(self._epoch, self._batch)
@@ -144,7 +171,10 @@ class JoinCallback(keras.callbacks.Callback):
 
     def load_job_state(self, state: dict[str, Any]) -> None:
         """Applies the job's state, and keeps it until the first step starts."""
-        self._received, self._values = state, runner_of(self.model.distribute_strategy).state.snapshot()
+        self._received, self._values = (
+            state,
+            runner_of(self.model.distribute_strategy).state.snapshot(),
+        )
         self._apply_received()
         self._recovery.num_retraces += finalize_layers(self.model)
 

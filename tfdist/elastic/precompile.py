@@ -1,4 +1,6 @@
-"""Compiles the training step in advance for the local batch sizes that follow the loss of a rank."""
+"""Compiles the training step in advance for the local batch sizes that follow the loss of a
+rank.
+"""
 
 from __future__ import annotations
 
@@ -15,29 +17,50 @@ from tfdist.step.runner import StepRunner
 _SWITCH = "TFDIST_PRECOMPILE"
 
 
-def precompile(step: Callable[[], object], model: keras.Model, runner: StepRunner, min_ranks: int) -> None:
-    """Repeats a step on the shards of a job with one rank less, and undoes it; all ranks must call it.
+def precompile(
+    step: Callable[[], object], model: keras.Model, runner: StepRunner, min_ranks: int
+) -> None:
+    """Repeats a step on the shards of a job with one rank less, and undoes it.
 
-    XLA compiles for each shape, which takes far longer than the rest of a recovery. Under `jit_compile="auto"` nothing is repeated,
-    since the step may have fallen back to running Python functions, which cannot be undone.
+    All ranks must call it.
+
+    XLA compiles for each shape, which takes far longer than the rest of a recovery. Under
+    `jit_compile="auto"` nothing is repeated, since the step may have fallen back to running Python
+    functions, which cannot be undone.
     """
     group, world = runner.group, runner.group.global_world
     is_compiled = model.jit_compile and not vars(model).get("tfdist_jit_is_auto", True)
-    if not is_compiled or runner.recovery.is_joining or world.size <= min_ranks or len(set(world.topology.devices)) > 1:
+    if (
+        not is_compiled
+        or runner.recovery.is_joining
+        or world.size <= min_ranks
+        or len(set(world.topology.devices)) > 1
+    ):
         return
     is_retraced = group.has_constants or group.elastic_reducer is not None  # after a loss anyway
-    has_other_state = runner.sync.has_local_steps or runner.noise_scale_meter is not None  # which a snapshot does not hold
+    # Which a snapshot does not hold.
+    has_other_state = runner.sync.has_local_steps or runner.noise_scale_meter is not None
     is_off = os.environ.get(_SWITCH) == "0"
-    if int(group.barrier(lambda: "compile the step for fewer ranks", int(is_off or is_retraced or has_other_state))):
+    if int(
+        group.barrier(
+            lambda: "compile the step for fewer ranks",
+            int(is_off or is_retraced or has_other_state),
+        )
+    ):
         return
-    smaller, before = Topology(world.topology.hosts[:-1], world.topology.devices[:-1]), runner.state.snapshot()
+    smaller, before = (
+        Topology(world.topology.hosts[:-1], world.topology.devices[:-1]),
+        runner.state.snapshot(),
+    )
     for rank in sorted({0, smaller.size - 1}):  # the largest shards, and the smallest
         group.reconfigure(World(rank, smaller, is_elastic=True))
         try:
             step()
-        except tf.errors.ResourceExhaustedError as error:  # other ranks are within the step, so this one cannot just skip it
+        # Other ranks are within the step, so this one cannot just skip it.
+        except tf.errors.ResourceExhaustedError as error:
             advice = (
-                f"The job would run out of memory with one rank fewer: lower the batch size, or set {_SWITCH}=0 to train anyway."
+                "The job would run out of memory with one rank fewer: lower the batch size, or "
+                f"set {_SWITCH}=0 to train anyway."
             )
             raise type(error)(error.node_def, error.op, f"{advice} {error.message}") from error
         finally:

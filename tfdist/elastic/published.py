@@ -13,7 +13,10 @@ _log = logging.getLogger(__name__)
 
 
 class Published:
-    """Messages by name. Each rank keeps all of them, since any may become the one that workers ask."""
+    """Messages by name.
+
+    Each rank keeps all of them, since any may become the one that workers ask.
+    """
 
     def __init__(self, members: Membership) -> None:
         self._members, self._texts = members, dict[str, str]()
@@ -44,6 +47,9 @@ class Published:
         """Publishes this rank's settings; if it `compares`, they must be the job's."""
         text = json.dumps(settings, sort_keys=True, default=str)
         if compares and (different := differences([json.loads(self.ask(name)), json.loads(text)])):
-            message = "This joining worker (as rank 1) trains differently from the job: use the same script and packages."
+            message = (
+                "This joining worker (as rank 1) trains differently from the job: use the same "
+                "script and packages."
+            )
             raise RankMismatchError(message, differences="; ".join(different))
         self.publish(name, text.encode())

@@ -46,14 +46,19 @@ if TYPE_CHECKING:
     from tfdist.elastic.join import JoinCallback
 
 _log = logging.getLogger(__name__)
-_NETWORK_CODECS = {kind.__name__: Codec(kind, lambda value: vars(value).values(), kind) for kind in (Link, Network)}
+_NETWORK_CODECS = {
+    kind.__name__: Codec(kind, lambda value: vars(value).values(), kind) for kind in (Link, Network)
+}
 
 
 class ElasticRecovery(ScriptProgress):
-    """Replays the step in which a rank was lost among the remaining ranks, and lets workers join; the `Job` of its `Retrier`.
+    """Replays the step in which a rank was lost among the remaining ranks, and lets workers join.
+
+    The `Job` of its `Retrier`.
 
     Attributes:
-        num_retraces: How often step functions had to be traced again, since they had the number of ranks as a constant.
+        num_retraces: How often step functions had to be traced again, since they had the number of
+            ranks as a constant.
     """
 
     is_elastic = True
@@ -68,27 +73,48 @@ class ElasticRecovery(ScriptProgress):
         algorithm: str,
     ) -> None:
         super().__init__(cast(Membership, communicator.backend.members))
-        self._runner, self._group, self._state, self._coordinator = runner, runner.group, runner.state, coordinator
-        self._control, self._elastic_control = communicator.control, cast(ElasticControlPlane, control)
+        self._runner, self._group, self._state, self._coordinator = (
+            runner,
+            runner.group,
+            runner.state,
+            coordinator,
+        )
+        self._control, self._elastic_control = (
+            communicator.control,
+            cast(ElasticControlPlane, control),
+        )
         self._reducer = cast(BackgroundReducer, exact_reducer)
         # A backend without a transport has its own all-reduce.
-        self._planner = Planner(communicator, algorithm) if communicator.backend.transport is not None else None
+        self._planner = (
+            Planner(communicator, algorithm) if communicator.backend.transport is not None else None
+        )
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
         self._subgroups: list[ElasticSubgroup] = []
         self._repair: Callable[[], None] = lambda: None
         self._callback: JoinCallback | None = None
         self._awaits_state = self._has_stepped = self._precompiles = False
         self.num_retraces = 0
-        self._retrier = self._elastic_control.retrier = Retrier(communicator.control, self.members, self)
+        self._retrier = self._elastic_control.retrier = Retrier(
+            communicator.control, self.members, self
+        )
         coordinator.has_join_request = self._published.answer
         if self.is_joining:
             runner.group.first_random_stream = secrets.randbits(20)  # the other ranks keep theirs
         if self.is_joining and self._planner is not None:
-            self._reducer.reconfigure(self._planner.all_reduce_for(Topology(("alone",), (self._group.active_world.num_local,))))
+            self._reducer.reconfigure(
+                self._planner.all_reduce_for(
+                    Topology(("alone",), (self._group.active_world.num_local,))
+                )
+            )
         patch_out_of_place_updates()
         is_mpi = communicator.backend.name == "mpi"
         self._departures = Departures(
-            self.members, self._group, coordinator, lambda: (self._num_fits, self.num_committed), min_ranks, is_mpi=is_mpi
+            self.members,
+            self._group,
+            coordinator,
+            lambda: (self._num_fits, self.num_committed),
+            min_ranks,
+            is_mpi=is_mpi,
         )
         self._residuals = Residuals(runner, self.members, self._control)
 
@@ -107,7 +133,11 @@ class ElasticRecovery(ScriptProgress):
         if pending is None:
             self._runner.updater.before_step()
             step = functools.partial(self._train_step, step, model)
-            return self._retrier.run(Transaction(step, self._state, variables, allows_join=True, residuals=self._residuals))
+            return self._retrier.run(
+                Transaction(
+                    step, self._state, variables, allows_join=True, residuals=self._residuals
+                )
+            )
         if self._runner.sync.has_client_data:  # ranks with less data may wait for a whole round
             self.members.mesh.send_heartbeat()
         if not pending:  # workers can join only while all ranks have the same weights
@@ -125,8 +155,12 @@ class ElasticRecovery(ScriptProgress):
 
     def needs_repair(self, *, or_will: bool = False) -> bool:
         def vote() -> bool:
-            broken = self._coordinator.barrier("check for lost ranks", any(each.is_broken for each in self._subgroups))
-            return broken > 0 or (or_will and (self.has_join_requests() or self._coordinator.is_any_preempted))
+            broken = self._coordinator.barrier(
+                "check for lost ranks", any(each.is_broken for each in self._subgroups)
+            )
+            return broken > 0 or (
+                or_will and (self.has_join_requests() or self._coordinator.is_any_preempted)
+            )
 
         return bool(self._subgroups) and self._retrier.run(Operation(vote))
 
@@ -142,7 +176,9 @@ class ElasticRecovery(ScriptProgress):
             self.commit(reconnect, list)
 
     def _train_step(self, step: Callable[[], object], model: keras.Model) -> object:
-        """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are of another step then."""
+        """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are
+        of another step then.
+        """
         self._end_if_too_few()
         self._runner.updater.rebalance()
         result = step()
@@ -165,13 +201,22 @@ class ElasticRecovery(ScriptProgress):
         return self._retrier.num_committed
 
     def counters(self) -> dict[str, float]:
-        return {"ranks": float(self._group.active_world.size), "regroup_s": self._retrier.reconfigure_s}
+        return {
+            "ranks": float(self._group.active_world.size),
+            "regroup_s": self._retrier.reconfigure_s,
+        }
 
     def exit_if_evicted(self) -> None:
         self.members.exit_if_evicted()
 
-    def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
-        self._retrier.run(Transaction(operation, self._state, variables, allows_join=False, residuals=self._residuals))
+    def commit(
+        self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]
+    ) -> None:
+        self._retrier.run(
+            Transaction(
+                operation, self._state, variables, allows_join=False, residuals=self._residuals
+            )
+        )
 
     @property
     def has_just_joined(self) -> bool:
@@ -186,12 +231,18 @@ class ElasticRecovery(ScriptProgress):
             pathlib.Path(os.environ[JOINED]).touch()
 
     def wrap_callbacks(
-        self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
+        self,
+        callbacks: list[keras.callbacks.Callback],
+        on_reconfigure: Callable[[ControlPlane], None],
     ) -> list[keras.callbacks.Callback]:
-        from tfdist.elastic.join import JoinCallback  # it subclasses Keras: see `_compat/keras_version.py`
+        # It subclasses Keras: see `_compat/keras_version.py`.
+        from tfdist.elastic.join import JoinCallback
 
         self._callback, self._on_reconfigure = JoinCallback(self), on_reconfigure
-        hooks = {"on_train_begin": self._callback.join, "on_train_batch_begin": self._callback.begin_first_step}
+        hooks = {
+            "on_train_begin": self._callback.join,
+            "on_train_batch_begin": self._callback.begin_first_step,
+        }
         return [self._callback, *callbacks, keras.callbacks.LambdaCallback(**hooks)]
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
@@ -222,7 +273,10 @@ class ElasticRecovery(ScriptProgress):
 
     def reconfigure(self) -> None:
         control, self._precompiles = self._control, False
-        hosts, devices = control.all_gather_host_names(), control.all_gather_array(np.array([self._group.active_world.num_local]))
+        hosts, devices = (
+            control.all_gather_host_names(),
+            control.all_gather_array(np.array([self._group.active_world.num_local])),
+        )
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
@@ -233,18 +287,27 @@ class ElasticRecovery(ScriptProgress):
             network = control.broadcast_bytes(dumps(self._planner.network, _NETWORK_CODECS))
             self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
-        if not self._runner.sync.steps:  # after local steps a total is this rank's own, until the round ends
+        # After local steps a total is this rank's own, until the round ends.
+        if not self._runner.sync.steps:
             self._state.redistribute_metrics()
         self._departures.record()
-        self._on_reconfigure(control)  # also after the `fit`: the lost rank may have been writing its last checkpoint
-        if self._retrier.is_aligned or not {Feature.SHARDING, Feature.WEIGHT_SHARDING} & self._runner.features.keys():
+        # Also after the `fit`: the lost rank may have been writing its last checkpoint.
+        self._on_reconfigure(control)
+        if (
+            self._retrier.is_aligned
+            or not {Feature.SHARDING, Feature.WEIGHT_SHARDING} & self._runner.features.keys()
+        ):
             self._end_if_too_few()
 
     def _end_if_too_few(self) -> None:
-        self._departures.end_if_too_few(lambda: self._callback is not None and self._callback.save())
+        self._departures.end_if_too_few(
+            lambda: self._callback is not None and self._callback.save()
+        )
 
     def remove_preempted(self) -> bool:
-        return self._departures.remove_preempted(lambda leaves: self._runner.updater.rebalance(is_leaving=leaves))
+        return self._departures.remove_preempted(
+            lambda leaves: self._runner.updater.rebalance(is_leaving=leaves)
+        )
 
     def leave(self) -> None:
         self.members.mesh.leave_group()
@@ -254,13 +317,19 @@ class ElasticRecovery(ScriptProgress):
         if callback is None:
             raise UsageError("Workers can join only during `fit`.")
         try:
-            message = dumps((self._num_fits, self._prepared, callback.job_state()), TENSOR_CODECS) if control.rank == 0 else b""
+            message = (
+                dumps((self._num_fits, self._prepared, callback.job_state()), TENSOR_CODECS)
+                if control.rank == 0
+                else b""
+            )
         except UnsupportedError as error:
             message = dumps(str(error))
         if isinstance(received := loads(control.broadcast_bytes(message), TENSOR_CODECS), str):
             self._refuse_workers(received)
             return
-        num_fits, self._prepared_by_others, state = cast(tuple[int, int, dict[str, object]], received)
+        num_fits, self._prepared_by_others, state = cast(
+            tuple[int, int, dict[str, object]], received
+        )
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
@@ -275,7 +344,10 @@ class ElasticRecovery(ScriptProgress):
                 self._state.send(variables, self._state.values_of(variables), control, 0)
 
     def _refuse_workers(self, reason: str) -> None:
-        """Ends the joining workers; the other ranks notice that in a barrier, and continue as after any loss."""
+        """Ends the joining workers.
+
+        The other ranks notice that in a barrier, and continue as after any loss.
+        """
         if self._awaits_state or self._control.rank == 0:
             _log.error("A worker cannot join, and training continues without it. %s", reason)
         if self._awaits_state:

@@ -1,4 +1,6 @@
-"""Keeps the batches of a Keras 3 execution and the variables before it, so that it is replayed when a rank is lost in it."""
+"""Keeps the batches of a Keras 3 execution and the variables before it, so that it is replayed when
+a rank is lost in it.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +29,17 @@ if TYPE_CHECKING:
 
 
 class ReplayableStep:
-    """Replaces a model's train, test or predict function, and holds the batches of an execution until it is committed."""
+    """Replaces a model's train, test or predict function, and holds the batches of an execution
+    until it is committed.
+    """
 
     def __init__(self, model: keras.Model, name: str, recovery: ElasticRecovery) -> None:
-        self._model, self._name, self._function, self._recovery = model, name, getattr(model, name), recovery
+        self._model, self._name, self._function, self._recovery = (
+            model,
+            name,
+            getattr(model, name),
+            recovery,
+        )
         self._num_retraces = recovery.num_retraces
 
     def __call__(self, given: Iterable[object]) -> object:
@@ -38,21 +47,28 @@ class ReplayableStep:
         trains = self._name == "train_function" and call is not None and call.method == "fit"
         is_pipeline = self._name == "train_function" and bool(pipeline_features(self._model))
         count = steps_of_execution()[0] if is_pipeline else self._model.steps_per_execution
-        # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to a `tf.function`.
+        # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to
+        # a `tf.function`.
         batches = given if isinstance(given, list | tuple) else list(itertools.islice(given, count))
-        return self._recovery.run_step(lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains)
+        return self._recovery.run_step(
+            lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains
+        )
 
     def _step(self, batches: Sequence[object], *, is_pipeline: bool) -> object:
         if not batches:
             raise StopIteration
-        if self._num_retraces != self._recovery.num_retraces:  # the graph has the old number of ranks as a constant
+        # The graph has the old number of ranks as a constant.
+        if self._num_retraces != self._recovery.num_retraces:
             self._num_retraces = self._recovery.num_retraces
             getattr(self._model, f"make_{self._name}")(force=True)
             self._function = getattr(self._model, self._name)
             setattr(self._model, self._name, self)
         if is_pipeline:
             return self._pipeline_step(batches)
-        sharded = (LocalShards.of(batch.shards()) if isinstance(batch, PendingBatch) else batch for batch in batches)
+        sharded = (
+            LocalShards.of(batch.shards()) if isinstance(batch, PendingBatch) else batch
+            for batch in batches
+        )
         # Lazily, so that each step's barrier compares the fingerprint of its own batch.
         return self._function(list(sharded) if self._name == "predict_function" else sharded)
 
@@ -77,7 +93,9 @@ class ReplayableStep:
 
 
 class Transaction(Operation[object]):
-    """An operation that changes replicated variables, such as a step, and is rolled back from a snapshot."""
+    """An operation that changes replicated variables, such as a step, and is rolled back from a
+    snapshot.
+    """
 
     codecs = TENSOR_CODECS
 
@@ -90,11 +108,19 @@ class Transaction(Operation[object]):
         allows_join: bool,
         residuals: Residuals | None = None,
     ) -> None:
-        self._step, self._state, self._variables, self.allows_join = step, state, variables, allows_join
+        self._step, self._state, self._variables, self.allows_join = (
+            step,
+            state,
+            variables,
+            allows_join,
+        )
         self._before: Snapshot = state.snapshot()
         self._shards: Snapshot = []
         self._after: list[tf.Tensor] = []
-        self._residuals, self._restore_residuals = residuals, residuals.snapshot() if residuals else None
+        self._residuals, self._restore_residuals = (
+            residuals,
+            residuals.snapshot() if residuals else None,
+        )
 
     def run(self) -> object:
         self._shards = []
@@ -103,8 +129,10 @@ class Transaction(Operation[object]):
         except Exception:
             self._shards = self._state.snapshot_shards()
             raise
-        self._before, self._restore_residuals = [], None  # the next step would have to copy whatever is still referenced
-        # A rank that is behind needs the values as they are now, before callbacks change them on all ranks alike.
+        # The next step would have to copy whatever is still referenced.
+        self._before, self._restore_residuals = [], None
+        # A rank that is behind needs the values as they are now, before callbacks change them on
+        # all ranks alike.
         self._after = self._state.values_of(self._variables())
         return result
 
@@ -120,9 +148,11 @@ class Transaction(Operation[object]):
         super().send(result, control, root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
-        self._state.restore(self._shards)  # the root could commit only after this rank had updated its shards
+        # The root could commit only after this rank had updated its shards.
+        self._state.restore(self._shards)
         self._state.receive(self._variables(), control, root)
-        self._after = self._state.values_of(self._variables())  # the root may be lost before all ranks have received them
+        # The root may be lost before all ranks have received them.
+        self._after = self._state.values_of(self._variables())
         if self._residuals:
             self._residuals.catch_up(root)
         return super().receive(control, root)

@@ -23,7 +23,8 @@ from tfdist.state.store import assign
 from tfdist.step.runner import StepRunner
 
 _log = logging.getLogger(__name__)
-# Each variable's device and its value, or its shape if it is a residual; and loaded values whose variables do not exist yet.
+# Each variable's device and its value, or its shape if it is a residual; and loaded values whose
+# variables do not exist yet.
 _Shared = tuple[dict[str, tuple[str, np.ndarray | list[int]]], dict[str, np.ndarray]]
 
 
@@ -39,7 +40,12 @@ class Residuals:
     """
 
     def __init__(self, runner: StepRunner, members: Membership, control: ControlPlane) -> None:
-        self._group, self._compression, self._mesh, self._control = runner.group, runner.compression_state, members.mesh, control
+        self._group, self._compression, self._mesh, self._control = (
+            runner.group,
+            runner.compression_state,
+            members.mesh,
+            control,
+        )
         self._model: Callable[[], keras.Model | None] = lambda: None
         self._ranks: list[int] = []
         if not members.is_joining:
@@ -54,23 +60,31 @@ class Residuals:
         reducer, topology = self._group.elastic_reducer, self._group.global_world.topology
         # A job that is back on one host keeps compressing, or its residuals would never be sent.
         compresses = reducer is not None and (reducer.is_connected or topology.num_hosts > 1)
-        ranks, votes = self._control.all_gather_array(np.array([[self._mesh.rank, compresses]], np.int64)).T.tolist()
+        ranks, votes = self._control.all_gather_array(
+            np.array([[self._mesh.rank, compresses]], np.int64)
+        ).T.tolist()
         lost, self._ranks = sorted(set(self._ranks) - set(ranks)), ranks
         if lost and self._control.rank == 0 and (norm := self._norm()):
-            message = "The residuals of rank %s (unsent gradients) are lost. This rank's residuals have norm %.3g."
+            message = (
+                "The residuals of rank %s (unsent gradients) are lost. This rank's residuals "
+                "have norm %.3g."
+            )
             _log.warning(message, ", ".join(map(str, lost)), norm)
         if reducer is not None and any(votes):
             reducer.connect(self._mesh, ranks, topology)
         return any(votes)
 
     def snapshot(self) -> Callable[[], None]:
-        """Returns a function that restores the state of compression; that of DGC is among the optimizer's variables."""
+        """Returns a function that restores the state of compression; that of DGC is among the
+        optimizer's variables.
+        """
         state = self._state()
         variables, saved = dict(state.variables), dict(state._saved)
         values = [(each.value, read_copy(first_copy(each.value))) for each in variables.values()]
 
         def restore() -> None:
-            for name in state.variables.keys() - variables.keys():  # the next trace creates them again
+            # The next trace creates them again.
+            for name in state.variables.keys() - variables.keys():
                 del state.variables[name]
                 self._group.has_constants = True
             state._saved.update(saved)
@@ -86,32 +100,55 @@ class Residuals:
         self.share(0, receives=is_joining)
 
     def catch_up(self, root: int) -> None:
-        """Continues after a step that `root` has finished, and this rank has not; the other ranks call `share`."""
+        """Continues after a step that `root` has finished, and this rank has not.
+
+        The other ranks call `share`.
+        """
         if norm := self._norm():
-            _log.warning("Rank %d has missed the end of a step, and drops its residuals, of norm %.3g.", self._mesh.rank, norm)
+            _log.warning(
+                "Rank %d has missed the end of a step, and drops its residuals, of norm %.3g.",
+                self._mesh.rank,
+                norm,
+            )
         self.share(root, receives=True)
 
     def share(self, root: int, *, receives: bool = False) -> None:
-        """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions; receivers zero their residuals."""
+        """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions;
+        receivers zero their residuals.
+        """
         state = self._state()
-        message = self._control.broadcast_bytes(dumps(self._shared(state)) if self._control.rank == root else b"", root)
+        message = self._control.broadcast_bytes(
+            dumps(self._shared(state)) if self._control.rank == root else b"", root
+        )
         if not receives:
             return
         variables, saved = cast(_Shared, loads(message))
         state._saved.clear()
         for name, (device, given) in variables.items():
-            initializer = functools.partial(tf.zeros if isinstance(given, list) else tf.constant, given)
+            initializer = functools.partial(
+                tf.zeros if isinstance(given, list) else tf.constant, given
+            )
             state.variable(name, initializer, is_residual=isinstance(given, list), device=device)
-        state.restore(saved | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)})
+        state.restore(
+            saved
+            | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)}
+        )
         for variable in self._of_optimizers():
             assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def _shared(self, state: ReducerState) -> _Shared:
         variables: dict[str, tuple[str, np.ndarray | list[int]]] = {
-            name: (each.value.device, list(each.value.shape) if each.is_residual else np.asarray(each.value.numpy()))
+            name: (
+                each.value.device,
+                list(each.value.shape) if each.is_residual else np.asarray(each.value.numpy()),
+            )
             for name, each in state.variables.items()
         }
-        return variables, {name: value for name, value in state._saved.items() if name not in self._compression.loaded_residuals}
+        return variables, {
+            name: value
+            for name, value in state._saved.items()
+            if name not in self._compression.loaded_residuals
+        }
 
     def _state(self) -> ReducerState:
         model = self._model()
@@ -119,9 +156,18 @@ class Residuals:
 
     def _of_optimizers(self) -> list[tf.Variable]:
         model = self._model()
-        return [] if model is None else [each for each in training_variables_of(model) if placement_of(each) is PARTIAL]
+        return (
+            []
+            if model is None
+            else [each for each in training_variables_of(model) if placement_of(each) is PARTIAL]
+        )
 
     def _norm(self) -> float:
         """An estimate: it includes DGC's momentum, and what PowerSGD sent last."""
         kept = [each.value for each in self._state().variables.values() if each.is_residual]
-        return math.hypot(*(float(tf.norm(read_copy(first_copy(each)))) for each in [*kept, *self._of_optimizers()]))
+        return math.hypot(
+            *(
+                float(tf.norm(read_copy(first_copy(each))))
+                for each in [*kept, *self._of_optimizers()]
+            )
+        )

@@ -14,14 +14,16 @@ from tfdist.comm.serialization import Codec, dumps, loads
 _log = logging.getLogger(__name__)
 _MAX_RETRIES = 3
 _Result = TypeVar("_Result")
-_Reports = list[tuple[int, int | None]]  # each rank with its number of committed operations; None for a joining worker
+# Each rank with its number of committed operations; None for a joining worker.
+_Reports = list[tuple[int, int | None]]
 
 
 class Operation(Generic[_Result]):
     """A collective operation, which each rank finishes entirely or not at all.
 
     Args:
-        run: Runs it. Unless a subclass overrides the methods, it must change no state and return the same on all ranks.
+        run: Runs it. Unless a subclass overrides the methods, it must change no state and return
+            the same on all ranks.
 
     Attributes:
         allows_join: Whether workers may join before it.
@@ -38,7 +40,9 @@ class Operation(Generic[_Result]):
         """Rolls back a failed `run`; may be called repeatedly."""
 
     def send(self, result: object, control: ControlPlane, root: int) -> None:
-        """Called on the ranks that have finished it: `root` broadcasts the outcome as it was then."""
+        """Called on the ranks that have finished it: `root` broadcasts the outcome as it was
+        then.
+        """
         control.broadcast_bytes(dumps(result, self.codecs), root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
@@ -66,7 +70,8 @@ class Job(Protocol):
 
 
 class Retrier:
-    """Runs operations so that they survive the loss of a rank, and admits joining workers before some of them.
+    """Runs operations so that they survive the loss of a rank, and admits joining workers before
+    some of them.
 
     ```
     a rank can finish operation n only after all have started it, so when one is lost, the others have committed
@@ -85,7 +90,9 @@ class Retrier:
         self.num_committed, self.reconfigure_s, self.is_aligned = 0, 0.0, True
         self._is_running = self._lacks_state = False
         self._ranks = set(range(control.size))
-        self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(None, control, root)
+        self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(
+            None, control, root
+        )
 
     def run(self, operation: Operation[_Result]) -> _Result:
         """Runs an operation on all ranks that remain; operations nested in it are part of it."""
@@ -134,7 +141,11 @@ class Retrier:
         return cast(_Result, result)
 
     def _reconfigure(
-        self, operation: Operation[_Result], reports: _Reports | None = None, *, admits: bool = False
+        self,
+        operation: Operation[_Result],
+        reports: _Reports | None = None,
+        *,
+        admits: bool = False,
     ) -> tuple[bool, object]:
         """Returns whether other ranks had finished the operation, and if so its result."""
         while True:
@@ -142,19 +153,34 @@ class Retrier:
             if reports is None:
                 self._job.stop()
                 operation.undo()
-                reports, admits = self._members.reconfigure(None if self._lacks_state else self.num_committed, admits=admits), False
+                reports, admits = (
+                    self._members.reconfigure(
+                        None if self._lacks_state else self.num_committed, admits=admits
+                    ),
+                    False,
+                )
             try:
                 counts = [count for _, count in reports if count is not None]
                 self.is_aligned = min(counts) == max(counts)
                 self._job.reconfigure()
                 if len(counts) < len(reports):
-                    (count,) = self._control.broadcast_array(np.array([self.num_committed])).tolist()
+                    (count,) = self._control.broadcast_array(
+                        np.array([self.num_committed])
+                    ).tolist()
                     self._job.transfer_state()
                     if self._lacks_state:
                         self.num_committed, self._lacks_state = count, False
-                result, is_behind, root = None, self.num_committed < max(counts), counts.index(max(counts))
+                result, is_behind, root = (
+                    None,
+                    self.num_committed < max(counts),
+                    counts.index(max(counts)),
+                )
                 if min(counts) < max(counts):
-                    result = operation.receive(self._control, root) if is_behind else self._send_last(root)
+                    result = (
+                        operation.receive(self._control, root)
+                        if is_behind
+                        else self._send_last(root)
+                    )
                 self._record({rank for rank, _ in reports}, time.monotonic() - start_s)
                 return is_behind, result
             except Exception as error:
@@ -163,9 +189,13 @@ class Retrier:
                 reports = None  # another rank is lost
 
     def _record(self, ranks: set[int], spent_s: float) -> None:
-        lost, joined = (", ".join(map(str, sorted(each))) for each in (self._ranks - ranks, ranks - self._ranks))
+        lost, joined = (
+            ", ".join(map(str, sorted(each))) for each in (self._ranks - ranks, ranks - self._ranks)
+        )
         self._ranks, self.reconfigure_s = ranks, self.reconfigure_s + spent_s
         if self._control.rank == 0:
-            news = (f"Lost rank {lost}. " if lost else "") + (f"Rank {joined} has joined. " if joined else "")
+            news = (f"Lost rank {lost}. " if lost else "") + (
+                f"Rank {joined} has joined. " if joined else ""
+            )
             # `tfdist run` matches this line, and shows this rank's output from now on.
             _log.warning("%s%d ranks go on after %.2f s.", news, len(ranks), spent_s)

@@ -11,7 +11,8 @@ from tfdist.step.components import Recovery
 
 
 class ScriptProgress(Recovery):
-    """The part of recovery that publishes the job's seeds, settings and decisions, and adopts them on a joining worker.
+    """The part of recovery that publishes the job's seeds, settings and decisions, and adopts them
+    on a joining worker.
 
     Attributes:
         skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
@@ -37,25 +38,39 @@ class ScriptProgress(Recovery):
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
         compares = self.is_joining and not self.skips_fit
-        self._published.publish_settings(f"settings of fit {self._num_fits}", settings(), compares=compares)
+        self._published.publish_settings(
+            f"settings of fit {self._num_fits}", settings(), compares=compares
+        )
 
     def is_prepared(self) -> bool:
         self._prepared += 1
         return self._prepared <= self._prepared_by_others
 
-    def share_fit_end(self, position: tuple[object, ...] = (), resume: Callable[..., None] = lambda *position: None) -> None:
-        """Publishes the position at which a `fit` has ended; a joining worker that has skipped it resumes from there."""
+    def share_fit_end(
+        self,
+        position: tuple[object, ...] = (),
+        resume: Callable[..., None] = lambda *position: None,
+    ) -> None:
+        """Publishes the position at which a `fit` has ended.
+
+        A joining worker that has skipped it resumes from there.
+        """
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
             self._published.publish(name, dumps((position, get_seed_state())), replaces=False)
             return
-        position, seeds = cast(tuple[tuple[object, ...], bytes], loads(self._published.share(name, b"")))
+        position, seeds = cast(
+            tuple[tuple[object, ...], bytes], loads(self._published.share(name, b""))
+        )
         if position:
             resume(*position)
         set_seed_state(seeds)  # last, since a user may shuffle when an epoch ends
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
-        """Publishes the number and seeds of this `fit`. A joining worker adopts the seeds, or skips a finished `fit`."""
+        """Publishes the number and seeds of this `fit`.
+
+        A joining worker adopts the seeds, or skips a finished `fit`.
+        """
         self.share_fit_end()  # if an error has ended the previous one
         self._num_fits += 1
         self.end_fit()

@@ -1,4 +1,6 @@
-"""The adapter to `tf.distribute`: hands its calls to the step runner, the process group and the state store."""
+"""The adapter to `tf.distribute`: hands its calls to the step runner, the process group and the
+state store.
+"""
 
 import contextlib
 import functools
@@ -7,7 +9,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
-from tensorflow.python.distribute import cross_device_ops, device_util, distribute_utils, mirrored_strategy, values_util
+from tensorflow.python.distribute import (
+    cross_device_ops,
+    device_util,
+    distribute_utils,
+    mirrored_strategy,
+    values_util,
+)
 from tensorflow.python.distribute.values import PerReplica
 from tensorflow.python.eager import def_function
 
@@ -38,20 +46,29 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     Attributes:
         runner: The step runner.
         group: Its process group.
-        means: The scalars that the last custom step returned, as means over the global batch, by name.
-        random_owner: Returns the owner of the replicas' seed generator: the running model, or the strategy.
+        means: The scalars that the last custom step returned, as means over the global batch, by
+            name.
+        random_owner: Returns the owner of the replicas' seed generator: the running model, or the
+            strategy.
     """
 
-    def __init__(self, strategy: tf.distribute.Strategy, devices: list[str], runner: StepRunner) -> None:
+    def __init__(
+        self, strategy: tf.distribute.Strategy, devices: list[str], runner: StepRunner
+    ) -> None:
         self.runner, self.group = runner, runner.group
         self.means: dict[str, tf.Tensor] = {}
         self.random_owner: Callable[[], object] = lambda: None
-        self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = weakref.WeakKeyDictionary()
+        self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = (
+            weakref.WeakKeyDictionary()
+        )
         # Keras reads these attributes of MultiWorkerMirroredStrategy.
         self._cluster_resolver = None
         self._task_type, self._task_id = "worker", self.group.rank
-        super().__init__(strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice())
-        # In a connected job TensorFlow would enter the task as a device scope, which eager code completes with CPU:0.
+        super().__init__(
+            strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice()
+        )
+        # In a connected job TensorFlow would enter the task as a device scope, which eager code
+        # completes with CPU:0.
         self._default_device = None
         patch_replica_context()
         patch_cond()
@@ -65,13 +82,24 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _num_replicas_in_sync(self) -> object:
         step, replicas = self.runner.context.step, self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
-        if replicas > 1 and (not is_in_step or corrector() is not None) and (frame := user_frame()) is not None:
-            return self.runner.replica_count_reads.read(replicas, frame, step.model if step else None)
+        if (
+            replicas > 1
+            and (not is_in_step or corrector() is not None)
+            and (frame := user_frame()) is not None
+        ):
+            return self.runner.replica_count_reads.read(
+                replicas, frame, step.model if step else None
+            )
         if step is None or not is_in_step:
             return replicas
         if step.averages:
-            return BatchShard.of_share(self._world.num_replicas, tf.ones([]))  # there is nothing to divide a loss by
-        return self._world.num_replicas if step.shards is None else step.shards[values_util.get_current_replica_id_as_int()]
+            # There is nothing to divide a loss by.
+            return BatchShard.of_share(self._world.num_replicas, tf.ones([]))
+        return (
+            self._world.num_replicas
+            if step.shards is None
+            else step.shards[values_util.get_current_replica_id_as_int()]
+        )
 
     def _get_replica_id_in_sync_group(self, replica_id: int) -> int:
         return self.group.global_world.first_replica + replica_id
@@ -92,40 +120,66 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return self._world.rank == 0
 
     def _use_merge_call(self) -> bool:
-        # Without merge_call, TensorFlow would reduce over this process's devices only, and under XLA by collectives of its own.
+        # Without merge_call, TensorFlow would reduce over this process's devices only, and under
+        # XLA by collectives of its own.
         return True
 
-    def _experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: object) -> RankDataset:
+    def _experimental_distribute_dataset(
+        self, dataset: tf.data.Dataset, options: object
+    ) -> RankDataset:
         if self.runner.sync.has_client_data and is_trained_on(current_call()):
             return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
         return distribute_dataset(dataset, self._container_strategy(), self.runner.inputs)
 
-    def _distribute_datasets_from_function(self, dataset_fn: Callable[..., tf.data.Dataset], options: object) -> RankDataset:
-        context = tf.distribute.InputContext(self._world.size, self._world.rank, self._world.num_replicas)
+    def _distribute_datasets_from_function(
+        self, dataset_fn: Callable[..., tf.data.Dataset], options: object
+    ) -> RankDataset:
+        context = tf.distribute.InputContext(
+            self._world.size, self._world.rank, self._world.num_replicas
+        )
         with tf.device("CPU:0"):
-            return RankDataset(PerRankInput(dataset_fn(context), self.group), self._container_strategy())
+            return RankDataset(
+                PerRankInput(dataset_fn(context), self.group), self._container_strategy()
+            )
 
-    def _experimental_distribute_values_from_function(self, value_fn: Callable[..., object]) -> object:
+    def _experimental_distribute_values_from_function(
+        self, value_fn: Callable[..., object]
+    ) -> object:
         world, context = self._world, tf.distribute.experimental.ValueContext
-        contexts = [context(world.first_replica + local, world.num_replicas) for local in range(world.num_local)]
+        contexts = [
+            context(world.first_replica + local, world.num_replicas)
+            for local in range(world.num_local)
+        ]
         return distribute_utils.regroup([value_fn(each) for each in contexts], always_wrap=True)
 
-    def _call_for_each_replica(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords) -> object:
+    def _call_for_each_replica(
+        self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords
+    ) -> object:
         is_inside = self.runner.context.step is not None
         if is_inside:  # an optimizer calls the replicas again to branch on a common decision
-            from tfdist.integration.optimizers.loss_scale import check_decision  # subclasses Keras: see `_compat/keras_version.py`
+            # Subclasses Keras: see `_compat/keras_version.py`.
+            from tfdist.integration.optimizers.loss_scale import check_decision
 
             check_decision(getattr(fn, "__self__", None))
             return super()._call_for_each_replica(fn, args, kwargs)
-        self.random_owner = weakref.ref(getattr(current_call(), "model", self._container_strategy()))
+        self.random_owner = weakref.ref(
+            getattr(current_call(), "model", self._container_strategy())
+        )
         return self._run_step(fn, args, kwargs, requested_jit())
 
-    def _run_step(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit) -> object:
+    def _run_step(
+        self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit
+    ) -> object:
         replicas = super()._call_for_each_replica
         if not self._world.has_other_replicas:
             step = functools.partial(replicas, fn, args, kwargs)
-            compiles = jit and not tf.executing_eagerly() and not is_compiled()  # an optimizer may call the replica again
-            return run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback) if compiles else step()
+            # An optimizer may call the replica again.
+            compiles = jit and not tf.executing_eagerly() and not is_compiled()
+            return (
+                run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback)
+                if compiles
+                else step()
+            )
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
@@ -135,14 +189,26 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return outputs
 
     def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
-        """Wraps a user's `tf.function` together with the phases around the replicas, since TensorFlow traces it only once."""
+        """Wraps a user's `tf.function` together with the phases around the replicas, since
+        TensorFlow traces it only once.
+        """
         if fn not in self._traced_steps:
-            function, autograph, jit = fn.python_function, tf.__internal__.autograph, bool(fn._jit_compile)
+            function, autograph, jit = (
+                fn.python_function,
+                tf.__internal__.autograph,
+                bool(fn._jit_compile),
+            )
             run = tf.autograph.experimental.do_not_convert(self._run_step)
 
             def step(*args: object, **kwargs: object) -> object:
-                # The means are returned too, since nothing else of a graph can be used outside of it.
-                return run(autograph.tf_convert(function, autograph.control_status_ctx()), args, kwargs, jit), self.means
+                # The means are returned too, since nothing else of a graph can be used outside of
+                # it.
+                return run(
+                    autograph.tf_convert(function, autograph.control_status_ctx()),
+                    args,
+                    kwargs,
+                    jit,
+                ), self.means
 
             self._traced_steps[fn] = clone = fn._clone(python_function=step)
             clone._jit_compile = None  # the runner compiles it, around its collectives
@@ -155,13 +221,22 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if are_weights(destinations):
             totals = self.runner.exchange(value_destination_pairs)
         else:
-            weighted = [self.runner.context.weighted(value, is_gradient=False) for value, _ in value_destination_pairs]
+            weighted = [
+                self.runner.context.weighted(value, is_gradient=False)
+                for value, _ in value_destination_pairs
+            ]
             totals = self.runner.all_reduce(weighted)
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             totals = [mean(total, self.group.world.num_replicas) for total in totals]
         return self.group.mirror(totals, destinations)
 
-    def _reduce_to(self, reduce_op: tf.distribute.ReduceOp, value: tf.Tensor, destinations: object, options: object) -> object:
+    def _reduce_to(
+        self,
+        reduce_op: tf.distribute.ReduceOp,
+        value: tf.Tensor,
+        destinations: object,
+        options: object,
+    ) -> object:
         if not self._world.has_peers:
             if reduce_op == tf.distribute.ReduceOp.SUM and isinstance(value, PerReplica):
                 copies = list(value.values)
@@ -169,34 +244,52 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
                     value = PerReplica(self.runner.context.mask_dummies(copies))
             return super()._reduce_to(reduce_op, value, destinations, options)
         if isinstance(value, int | float):
-            return cross_device_ops.reduce_non_distributed_value(reduce_op, value, destinations, self._num_replicas_in_sync)
+            return cross_device_ops.reduce_non_distributed_value(
+                reduce_op, value, destinations, self._num_replicas_in_sync
+            )
         if distribute_utils.is_mirrored(value) and reduce_op == tf.distribute.ReduceOp.MEAN:
             return value
         if isinstance(value, tf.distribute.DistributedValues):
             return self._batch_reduce_to(reduce_op, [(value, destinations)], options)[0]
         # One value per rank, such as whether a dataset has another batch.
         value = tf.convert_to_tensor(value)
-        if value.dtype == tf.int64 and value.shape.num_elements() == 1 and reduce_op == tf.distribute.ReduceOp.SUM:
-            return tf.reshape(self.group.barrier(lambda: "ask whether there is more data", tf.reshape(value, [])), value.shape)
+        if (
+            value.dtype == tf.int64
+            and value.shape.num_elements() == 1
+            and reduce_op == tf.distribute.ReduceOp.SUM
+        ):
+            return tf.reshape(
+                self.group.barrier(lambda: "ask whether there is more data", tf.reshape(value, [])),
+                value.shape,
+            )
         total = self.runner.all_reduce([[value]])[0]
-        return total if reduce_op == tf.distribute.ReduceOp.SUM else mean(total, self.group.world.size)
+        return (
+            total if reduce_op == tf.distribute.ReduceOp.SUM else mean(total, self.group.world.size)
+        )
 
-    def _gather_to_implementation(self, value: tf.Tensor, destinations: object, axis: int, options: object) -> object:
+    def _gather_to_implementation(
+        self, value: tf.Tensor, destinations: object, axis: int, options: object
+    ) -> object:
         local = tf.concat(self._container_strategy().experimental_local_results(value), axis)
         if self._world.has_peers and tf.executing_eagerly():
             self.group.barrier(lambda: "gather a value")
         order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
-        gathered = tf.transpose(self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order))
+        gathered = tf.transpose(
+            self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order)
+        )
         return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)
 
-    def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: object) -> tf.Variable:
+    def _create_variable(
+        self, next_creator: Callable[..., tf.Variable], **kwargs: object
+    ) -> tf.Variable:
         variable = super()._create_variable(next_creator, **kwargs)
         cls = OUR_CLASSES.get(type(variable))
         if cls is None:
             return variable
         # TensorFlow takes the classes from a table of its module; ours add behaviour, not state.
         variable.__class__ = cls
-        # Optimizer state is colocated with its variable and updated from reduced gradients, so its copies stay equal.
+        # Optimizer state is colocated with its variable and updated from reduced gradients, so its
+        # copies stay equal.
         variable.tfdist_slot_of = kwargs.get("colocate_with")
         self.runner.initial_values.add(variable)
         self.runner.state.track(variable)
@@ -206,7 +299,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             with tf.init_scope(), tf.device("CPU:0"):
                 start = variable.values[0].read_value()
                 if self._world.has_peers:
-                    variable.tfdist_total = variable_on(self.group.device or "CPU:0", start, variable.dtype)
+                    variable.tfdist_total = variable_on(
+                        self.group.device or "CPU:0", start, variable.dtype
+                    )
                 variable.distribute_total(start)
         for component in self.runner.components:
             component.on_variable_created(variable)

@@ -1,4 +1,6 @@
-"""Installs the patches of Keras that every strategy needs; under any other strategy they change nothing."""
+"""Installs the patches of Keras that every strategy needs; under any other strategy they change
+nothing.
+"""
 
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.registration import after_import
@@ -14,7 +16,11 @@ from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
 from tfdist.integration.losses.metrics import patch_metrics
-from tfdist.integration.losses.scaling import patch_average_loss, patch_loss_reductions, patch_regularization_loss
+from tfdist.integration.losses.scaling import (
+    patch_average_loss,
+    patch_loss_reductions,
+    patch_regularization_loss,
+)
 from tfdist.integration.optimizers.adoption import patch_nadam
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
@@ -24,7 +30,14 @@ from tfdist.integration.saving import patch_downloads, patch_model_saving
 def patch_keras() -> None:
     """Installs those that are not installed."""
     of_models = (patch_model_methods, patch_model_saving, patch_downloads, patch_predictions)
-    of_losses = (patch_losses, patch_loss_reductions, patch_gradients, patch_average_loss, patch_regularization_loss, patch_metrics)
+    of_losses = (
+        patch_losses,
+        patch_loss_reductions,
+        patch_gradients,
+        patch_average_loss,
+        patch_regularization_loss,
+        patch_metrics,
+    )
     of_layers = (patch_batch_shapes, patch_layer_statistics, patch_layer_build)
     of_keras_3 = (
         patch_seeds,

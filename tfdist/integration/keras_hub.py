@@ -13,14 +13,20 @@ from tfdist.integration.saving import is_local, write_and_move
 from tfdist.state.storage import sync
 
 _CLASSES = (
-    *(f"models.{name}" for name in ("Backbone", "Task", "CausalLM", "Preprocessor", "CausalLMPreprocessor")),
+    *(
+        f"models.{name}"
+        for name in ("Backbone", "Task", "CausalLM", "Preprocessor", "CausalLMPreprocessor")
+    ),
     *(f"layers.{name}Converter" for name in ("Audio", "Image", "Video")),
     "tokenizers.Tokenizer",
 )
 _Write = Callable[[str], object]
 
 
-@patch("KerasHub writes in place: one rank would truncate a file that another already loads, or fail on HDF5's file lock.")
+@patch(
+    "KerasHub writes in place: one rank would truncate a file that another already loads, or "
+    "fail on HDF5's file lock."
+)
 def patch_keras_hub(patch: Patch) -> None:
     """Replaces each file of a preset, an export or LoRA weights atomically."""
     keras_hub = importlib.import_module("keras_hub")
@@ -38,7 +44,9 @@ def patch_keras_hub(patch: Patch) -> None:
                 patch.set(owner, name, _atomic(getattr(owner, name), keyword, save))
 
 
-def _atomic(method: Callable[..., object], keyword: str, save: Callable[[str, _Write], object]) -> Callable[..., object]:
+def _atomic(
+    method: Callable[..., object], keyword: str, save: Callable[[str, _Write], object]
+) -> Callable[..., object]:
     @functools.wraps(method)
     def save_atomically(self: object, *args: object, **kwargs: object) -> object:
         target = args[0] if args else kwargs.get(keyword)

@@ -16,18 +16,31 @@ _SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
 
 
 def seed_offset() -> int:
-    """What a replica adds to seeds to get its own stream; 0 for values drawn once, under `tf.init_scope`."""
+    """What a replica adds to seeds to get its own stream; 0 for values drawn once, under
+    `tf.init_scope`.
+    """
     step = step_context().step if in_replica() else None
     is_once = step is None or (step.graph.building_function and tf.executing_eagerly())
-    return 0 if is_once else int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
+    return (
+        0
+        if is_once
+        else int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
+    )
 
 
-@patch("Keras 3 gives all replicas the same seeds, and creates a global generator for each replica thread.")
+@patch(
+    "Keras 3 gives all replicas the same seeds, and creates a global generator for each replica "
+    "thread."
+)
 def patch_seeds(patch: Patch) -> None:
-    """Offsets the seeds of Keras 3, as for dropout, and shares one global generator among a model's replicas."""
+    """Offsets the seeds of Keras 3, as for dropout, and shares one global generator among a model's
+    replicas.
+    """
     module = keras_module("src.random.seed_generator")
     find, original = module.global_seed_generator, keras.random.SeedGenerator.next
-    generators: weakref.WeakKeyDictionary[object, keras.random.SeedGenerator] = weakref.WeakKeyDictionary()
+    generators: weakref.WeakKeyDictionary[object, keras.random.SeedGenerator] = (
+        weakref.WeakKeyDictionary()
+    )
     retired: list[keras.random.SeedGenerator] = []  # traced graphs still use their variables
     state = keras_module("src.backend.common.global_state")
     set_attribute = state.set_global_attribute
@@ -40,7 +53,8 @@ def patch_seeds(patch: Patch) -> None:
         return generators.get(owner) or generators.setdefault(owner, keras.random.SeedGenerator())
 
     def set_global_attribute(name: str, value: object) -> None:
-        if name == module.GLOBAL_SEED_GENERATOR and value is None:  # by `keras.utils.set_random_seed`
+        # By `keras.utils.set_random_seed`.
+        if name == module.GLOBAL_SEED_GENERATOR and value is None:
             retired.extend(generators.values())
             generators.clear()
         set_attribute(name, value)
@@ -48,7 +62,11 @@ def patch_seeds(patch: Patch) -> None:
     @functools.wraps(original)
     def next_seed(self: keras.random.SeedGenerator, *args: object, **kwargs: object) -> tf.Tensor:
         seed = original(self, *args, **kwargs)
-        return seed + tf.constant([seed_offset(), 0], seed.dtype) if tf.is_tensor(seed) and seed_offset() else seed
+        return (
+            seed + tf.constant([seed_offset(), 0], seed.dtype)
+            if tf.is_tensor(seed) and seed_offset()
+            else seed
+        )
 
     patch.set(state, "set_global_attribute", set_global_attribute)
     patch.set(module, "global_seed_generator", global_seed_generator)
@@ -62,12 +80,18 @@ def patch_op_seeds(patch: Patch) -> None:
 
     def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
         first, second = original(op_seed)
-        return (first if first is None or not seed_offset() else (first + seed_offset()) % 2**31, second)
+        return (
+            first if first is None or not seed_offset() else (first + seed_offset()) % 2**31,
+            second,
+        )
 
     patch.set(random_seed, "get_seed", get_seed)
 
 
-@patch("A random constant that a layer draws in `build` is never broadcast, so it must not use the replica's stream.")
+@patch(
+    "A random constant that a layer draws in `build` is never broadcast, so it must not use the "
+    "replica's stream."
+)
 def patch_layer_build(patch: Patch) -> None:
     """Builds layers as one process does."""
     patch.set(keras.layers.Layer, "_maybe_build", as_one_process()(keras.layers.Layer._maybe_build))

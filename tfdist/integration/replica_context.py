@@ -21,48 +21,68 @@ from tfdist.step.replicas import corrector, in_replica, step_context
 class ReplicaContext(mirrored_run._MirroredReplicaContext):
     """TensorFlow's replica context, with another all-reduce of several values under our strategy.
 
-    To be differentiable, TensorFlow's `all_reduce` passes all results through one op, so each update seems to wait for every
-    gradient. Grappler then drops the edges from a weight's reads to its update as redundant, and later removes that op: reads and
-    updates race (TensorFlow 2.21 and 2.22; tests/integration/test_order_of_updates.py). Here each result has its own op.
+    To be differentiable, TensorFlow's `all_reduce` passes all results through one op, so each
+    update seems to wait for every gradient. Grappler then drops the edges from a weight's reads to
+    its update as redundant, and later removes that op: reads and updates race (TensorFlow 2.21 and
+    2.22; tests/integration/test_order_of_updates.py). Here each result has its own op.
     """
 
-    def _merge_call(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+    def _merge_call(
+        self, fn: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> object:
         graph = getattr(threading.current_thread(), "graph", None)
         if not is_ours(self._strategy) or graph is tf.compat.v1.get_default_graph():
             return super()._merge_call(fn, args, kwargs)
         world = group_of(self._strategy).active_world
         if world.has_other_replicas and (world.num_local > 1 or not agree_on_branches(graph)):
             raise UnsupportedStepError(
-                "Replicas cannot apply gradients or communicate inside tf.while_loop or a nested tf.function, nor inside tf.cond "
-                "if a process has several devices. Move the call out of it; to update in some steps only, use "
+                "Replicas cannot apply gradients or communicate inside tf.while_loop or a nested "
+                "tf.function, nor inside tf.cond if a process has several devices. Move the call "
+                "out of it; to update in some steps only, use "
                 "tfdist.optimizers.GradientAccumulation, or start one process for each device.",
                 graph=getattr(tf.compat.v1.get_default_graph(), "name", None),
                 devices_per_process=world.num_local,
             )
         with using(None):
-            return distribute_utils.select_replica(0, tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs))
+            return distribute_utils.select_replica(
+                0, tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
+            )
 
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
         if (current := corrector()) is None:
-            return super().all_gather(tf.nest.map_structure(lambda part: _without_dummy(part, axis), value), axis, options)
+            return super().all_gather(
+                tf.nest.map_structure(lambda part: _without_dummy(part, axis), value), axis, options
+            )
         share = current.replica.share if current.replica.averages else 1.0
-        # TensorFlow sums the replicas' gradients of the result, which an averaging step has not weighted yet.
-        given = tf.nest.map_structure(lambda each: current.exact(tf.convert_to_tensor(each)).tensor, value)
+        # TensorFlow sums the replicas' gradients of the result, which an averaging step has not
+        # weighted yet.
+        given = tf.nest.map_structure(
+            lambda each: current.exact(tf.convert_to_tensor(each)).tensor, value
+        )
         given = tf.nest.map_structure(lambda part: _without_dummy(part, axis), given)
         with using(None):
-            given = tf.nest.map_structure(lambda each: _scale_gradient(each, tf.math.reciprocal_no_nan(share)), given)
-            whole = tf.nest.map_structure(lambda each: _scale_gradient(each, share), super().all_gather(given, axis, options))
+            given = tf.nest.map_structure(
+                lambda each: _scale_gradient(each, tf.math.reciprocal_no_nan(share)), given
+            )
+            whole = tf.nest.map_structure(
+                lambda each: _scale_gradient(each, share), super().all_gather(given, axis, options)
+            )
         for each in tf.nest.flatten(whole):
             label(each, Dependence())
         return whole
 
     @tf.autograph.experimental.do_not_convert
-    def all_reduce(self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object = None) -> object:
+    def all_reduce(
+        self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object = None
+    ) -> object:
         if (current := corrector()) is None:
             return self._all_reduce(reduce_op, value, options)
         is_mean = str(getattr(reduce_op, "value", reduce_op)).upper() == "MEAN"
-        given, dependences = zip(*(current.for_all_reduce(each, is_mean=is_mean) for each in tf.nest.flatten(value)), strict=True)
+        given, dependences = zip(
+            *(current.for_all_reduce(each, is_mean=is_mean) for each in tf.nest.flatten(value)),
+            strict=True,
+        )
         with using(None):
             results = tf.nest.flatten(self._all_reduce(reduce_op, list(given), options))
         for result, dependence in zip(results, dependences, strict=True):
@@ -71,24 +91,34 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
             label(getattr(result, "values", result), dependence)
         return tf.nest.pack_sequence_as(value, results)
 
-    def _all_reduce(self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object) -> object:
+    def _all_reduce(
+        self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object
+    ) -> object:
         values = tf.nest.flatten(value)
         if self.num_replicas_in_sync > 1:
             for each in values:
                 check_numbers(each)
         if len(values) == 1 or not is_ours(self._strategy):
             return super().all_reduce(reduce_op, value, options)
-        operation = tf.distribute.ReduceOp(reduce_op.upper()) if isinstance(reduce_op, str) else reduce_op
+        operation = (
+            tf.distribute.ReduceOp(reduce_op.upper()) if isinstance(reduce_op, str) else reduce_op
+        )
 
         def reduce(distribution: tf.distribute.Strategy, *copies: Gradient) -> list[Gradient]:
-            return distribution.extended.batch_reduce_to(operation, [(each, each) for each in copies], options)
+            return distribution.extended.batch_reduce_to(
+                operation, [(each, each) for each in copies], options
+            )
 
         results = self.merge_call(reduce, args=tuple(values))
         if record.could_possibly_record():
-            results = [self._with_gradient(operation, *pair) for pair in zip(values, results, strict=True)]
+            results = [
+                self._with_gradient(operation, *pair) for pair in zip(values, results, strict=True)
+            ]
         return tf.nest.pack_sequence_as(value, results)
 
-    def _with_gradient(self, operation: tf.distribute.ReduceOp, value: Gradient, result: Gradient) -> Gradient:
+    def _with_gradient(
+        self, operation: tf.distribute.ReduceOp, value: Gradient, result: Gradient
+    ) -> Gradient:
         if isinstance(value, tf.IndexedSlices):
             return result
 
@@ -105,7 +135,11 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
     if shard is None or not shard.may_have_dummy or not isinstance(tensor, tf.Tensor):
         return tensor
     current = corrector()
-    if current is not None and not current.replica.has_static_sizes and current.peek(tensor).form is not Form.SAMPLES:
+    if (
+        current is not None
+        and not current.replica.has_static_sizes
+        and current.peek(tensor).form is not Form.SAMPLES
+    ):
         return tensor
     if axis == 0:
         return shard.drop_dummy(tensor)
@@ -118,7 +152,9 @@ def _scale_gradient(tensor: tf.Tensor, factor: tf.Tensor | float) -> tf.Tensor:
     """The same tensor, whose gradient is multiplied by a factor."""
     if not tensor.dtype.is_floating:
         return tensor
-    return tf.custom_gradient(lambda same: (tf.identity(same), lambda gradient: scale(gradient, factor)))(tensor)
+    return tf.custom_gradient(
+        lambda same: (tf.identity(same), lambda gradient: scale(gradient, factor))
+    )(tensor)
 
 
 @patch("MirroredStrategy has no hook for the class of its replica context.")

@@ -21,13 +21,20 @@ from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _PRIVATE_SCHEMES = ("ram://", "file://")  # of one process or host
-_controls: list[ControlPlane] = []  # of the job; process-wide, since a `tf.train.Checkpoint` knows no strategy
+# Of the job; process-wide, since a `tf.train.Checkpoint` knows no strategy.
+_controls: list[ControlPlane] = []
 _WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
 _KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
-_KERAS_2_WRITERS = {"saving.legacy.hdf5_format": ["save_model_to_hdf5"], "saving.legacy.save": ["save_weights"]}
+_KERAS_2_WRITERS = {
+    "saving.legacy.hdf5_format": ["save_model_to_hdf5"],
+    "saving.legacy.save": ["save_weights"],
+}
 
 
-@patch("Keras writes in place: ranks that save to one path would collide, and a crash would destroy the previous file.")
+@patch(
+    "Keras writes in place: ranks that save to one path would collide, and a crash would destroy "
+    "the previous file."
+)
 def patch_model_saving(patch: Patch) -> None:
     """Saves the models of our strategy atomically."""
     for name, functions in (_WRITERS | (_KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS)).items():
@@ -36,7 +43,10 @@ def patch_model_saving(patch: Patch) -> None:
             patch.set(module, function, _atomic(getattr(module, function)))
 
 
-@patch("`keras.utils.get_file` downloads and extracts in place, so another rank could read a partial file.")
+@patch(
+    "`keras.utils.get_file` downloads and extracts in place, so another rank could read a "
+    "partial file."
+)
 def patch_downloads(patch: Patch) -> None:
     """Downloads and extracts atomically."""
     module = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
@@ -52,7 +62,9 @@ def patch_downloads(patch: Patch) -> None:
         folder = os.path.abspath(path)
         os.makedirs(folder, exist_ok=True)
         # Keras 2 passes the download folder; Keras 3 a folder for this archive.
-        with tempfile.TemporaryDirectory(prefix=".unpacked.", dir=os.path.dirname(folder) if KERAS_3 else folder) as temporary:
+        with tempfile.TemporaryDirectory(
+            prefix=".unpacked.", dir=os.path.dirname(folder) if KERAS_3 else folder
+        ) as temporary:
             is_done = extract(file_path, temporary, archive_format)
             _move_into(temporary, folder)
         return is_done
@@ -67,12 +79,19 @@ def coordinate_checkpoint_saving(control: ControlPlane) -> None:
     patch_checkpoint_saving()
 
 
-@patch("`tf.train.Checkpoint` writes on all ranks; in a shared directory, each would move the others' unfinished files.")
+@patch(
+    "`tf.train.Checkpoint` writes on all ranks; in a shared directory, each would move the "
+    "others' unfinished files."
+)
 def patch_checkpoint_saving(patch: Patch) -> None:
-    """Saves checkpoints atomically, also those of `CheckpointManager`; to a URL, only rank 0 writes."""
+    """Saves checkpoints atomically, also those of `CheckpointManager`; to a URL, only rank 0
+    writes.
+    """
     save = checkpoint.TrackableSaver.save
 
-    def save_atomically(self: checkpoint.TrackableSaver, file_prefix: object, *args: object, **kwargs: object) -> tf.Tensor:
+    def save_atomically(
+        self: checkpoint.TrackableSaver, file_prefix: object, *args: object, **kwargs: object
+    ) -> tf.Tensor:
         if _is_left_to_chief(file_prefix):
             _warn_of_skipping()
             return tf.constant(str(file_prefix))
@@ -82,7 +101,8 @@ def patch_checkpoint_saving(patch: Patch) -> None:
         return tf.constant(str(file_prefix))
 
     patch.set(checkpoint.TrackableSaver, "save", save_atomically)
-    # Another rank would name a checkpoint as the latest, and delete the previous one, before rank 0 has written it.
+    # Another rank would name a checkpoint as the latest, and delete the previous one, before rank 0
+    # has written it.
     for name in ("update_checkpoint_state_internal", "_delete_file_if_exists"):
         patch.set(checkpoint_management, name, _on_chief(getattr(checkpoint_management, name)))
 
@@ -102,7 +122,10 @@ def _is_left_to_chief(path: object) -> bool:
 
 @functools.cache
 def _warn_of_skipping() -> None:
-    _log.warning("Only rank 0 writes TensorFlow checkpoints to a URL; this rank skips them. Save under `if strategy.is_chief`.")
+    _log.warning(
+        "Only rank 0 writes TensorFlow checkpoints to a URL; this rank skips them. Save under "
+        "`if strategy.is_chief`."
+    )
 
 
 def _move_into(source: str, target: str) -> None:
@@ -119,7 +142,9 @@ def _move_into(source: str, target: str) -> None:
 
 def _atomic(write: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(write)
-    def write_and_rename(model: keras.Model, filepath: str, *args: object, **kwargs: object) -> object:
+    def write_and_rename(
+        model: keras.Model, filepath: str, *args: object, **kwargs: object
+    ) -> object:
         if not is_ours(getattr(model, "distribute_strategy", None)):
             return write(model, filepath, *args, **kwargs)
         with gathered_optimizer_state(model):
@@ -132,7 +157,10 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
 
 
 def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextManager[None]:
-    """A context in which sharded optimizer state is gathered, so that it can be saved; all ranks must enter it."""
+    """A context in which sharded optimizer state is gathered, so that it can be saved.
+
+    All ranks must enter it.
+    """
     return runner_of(model.distribute_strategy).updater.gathered(getattr(model, "optimizer", None))
 
 
@@ -143,11 +171,17 @@ def is_local(path: object) -> bool:
 
 def is_remote(path: object) -> bool:
     """Whether a path is a URL that names the same file on all hosts."""
-    return isinstance(path, str | os.PathLike) and not is_local(path) and not str(path).startswith(_PRIVATE_SCHEMES)
+    return (
+        isinstance(path, str | os.PathLike)
+        and not is_local(path)
+        and not str(path).startswith(_PRIVATE_SCHEMES)
+    )
 
 
 def write_and_move(path: str, write: Callable[[str], object]) -> object:
-    """Calls `write` with a temporary path, then moves its files to `path` and to names with that prefix."""
+    """Calls `write` with a temporary path, then moves its files to `path` and to names with that
+    prefix.
+    """
     folder, base = os.path.split(path)
     os.makedirs(folder or os.curdir, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{base}.", dir=folder or os.curdir) as temporary:

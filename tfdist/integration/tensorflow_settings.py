@@ -26,8 +26,11 @@ from tfdist.step.replicas import corrector, in_replica, step_context
 
 
 def prepare_tensorflow(processes: int) -> None:
-    """Configures TensorFlow for a host with this many ranks; has no effect once TensorFlow has initialized."""
-    # The BFC allocator reuses freed memory; otherwise the kernel zeroes new pages for each large tensor of each step.
+    """Configures TensorFlow for a host with this many ranks; has no effect once TensorFlow has
+    initialized.
+    """
+    # The BFC allocator reuses freed memory; otherwise the kernel zeroes new pages for each large
+    # tensor of each step.
     # Its default limit of 64 GB would be too low for some.
     os.environ.setdefault("TF_CPU_ALLOCATOR_USE_BFC", "true")
     all_mb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
@@ -36,13 +39,18 @@ def prepare_tensorflow(processes: int) -> None:
         return
     eager = context.context()
     if eager._context_handle is None:
-        # Idle threads would spin on a core that another rank computes on, which costs a fifth of a small step.
+        # Idle threads would spin on a core that another rank computes on, which costs a fifth of a
+        # small step.
         eager._config = eager._config or config_pb2.ConfigProto()
         eager._config.experimental.disable_thread_spinning = True
 
 
-def synchronize_process_settings(world: World, control: ControlPlane, coordinator: Coordinator) -> None:
-    """Makes arithmetic, shuffling and random state consistent across ranks, and checkpoints atomic."""
+def synchronize_process_settings(
+    world: World, control: ControlPlane, coordinator: Coordinator
+) -> None:
+    """Makes arithmetic, shuffling and random state consistent across ranks, and checkpoints
+    atomic.
+    """
     if world.has_other_replicas:
         disable_arithmetic_optimizer()
         patch_op_seeds()
@@ -50,49 +58,82 @@ def synchronize_process_settings(world: World, control: ControlPlane, coordinato
     if world.has_peers:
         coordinate_checkpoint_saving(control)
         _share_seed(coordinator.gather("share a seed", secrets.randbits(31))[0])
-        # A script may split its data at random: each rank would train on samples that another one validates on.
+        # A script may split its data at random: each rank would train on samples that another one
+        # validates on.
         set_random_state(control.broadcast_array(random_state()))
 
 
 def disable_arithmetic_optimizer() -> None:
     """Disables Grappler's arithmetic optimizer, unless the user has configured it.
 
-    It orders operands differently in each process, so a norm may differ in the last bit and the ranks' weights drift apart.
+    It orders operands differently in each process, so a norm may differ in the last bit and the
+    ranks' weights drift apart.
     """
     if "arithmetic_optimization" not in tf.config.optimizer.get_experimental_options():
         tf.config.optimizer.set_experimental_options({"arithmetic_optimization": False})
 
 
 def _share_seed(seed: int) -> None:
-    """Seeds all ranks alike, unless the user has set the global seed; ops with their own seed draw as without a strategy."""
+    """Seeds all ranks alike, unless the user has set the global seed; ops with their own seed draw
+    as without a strategy.
+    """
     if context.global_seed() is None:
         tf.random.set_seed(random_seed.DEFAULT_GRAPH_SEED)
         context.context()._rng = random.Random(seed)  # the source of seeds for ops that have none
 
 
-@patch("On an empty shard, oneDNN's convolutions return a wrong shape, and its max pooling gradient aborts the process.")
+@patch(
+    "On an empty shard, oneDNN's convolutions return a wrong shape, and its max pooling gradient "
+    "aborts the process."
+)
 def patch_onednn_ops(patch: Patch) -> None:
-    """Keeps empty batches from these ops where no dummy sample does: in custom training loops, and after a layer has filtered."""
-    for name in ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d") if IsMklEnabled() else ():
+    """Keeps empty batches from these ops where no dummy sample does: in custom training loops, and
+    after a layer has filtered.
+    """
+    for name in (
+        ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d")
+        if IsMklEnabled()
+        else ()
+    ):
         patch.set(gen_nn_ops, name, functools.partial(_with_padding, getattr(gen_nn_ops, name)))
 
 
 def _may_be_empty(tensor: tf.Tensor) -> bool:
-    """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has hidden the batch size."""
+    """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has
+    hidden the batch size.
+    """
     context, current = step_context(), corrector()
     is_filled = context.shard is not None and context.shard.is_filled
     if is_filled and context.step is not None and not has_user_code(context.step.model):
         return False
-    if tensor.shape[0] is not None or current is None or context.step is None or not context.step.are_nonempty[context.replica]:
+    if (
+        tensor.shape[0] is not None
+        or current is None
+        or context.step is None
+        or not context.step.are_nonempty[context.replica]
+    ):
         return not tensor.shape[0]
     return not current.has_all_samples(tf.convert_to_tensor(tensor))
 
 
-def _with_padding(op: Callable[..., tf.Tensor], input: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
-    """Pads an empty batch with one sample of zeros, and drops its result. Other batches are not copied."""
-    if not (in_replica() and tf.is_tensor(input) and input.shape.rank) or "GPU" in input.device or not _may_be_empty(input):
+def _with_padding(
+    op: Callable[..., tf.Tensor], input: tf.Tensor, *args: object, **kwargs: object
+) -> tf.Tensor:
+    """Pads an empty batch with one sample of zeros, and drops its result.
+
+    Other batches are not copied.
+    """
+    if (
+        not (in_replica() and tf.is_tensor(input) and input.shape.rank)
+        or "GPU" in input.device
+        or not _may_be_empty(input)
+    ):
         return op(input, *args, **kwargs)
     count, others = tf.shape(input)[0], input.shape.rank - 1
     padded = tf.pad(input, tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * others))
-    found = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)  # or oneDNN would fuse both ops
-    return tf.ensure_shape(tf.slice(found, [0] + [0] * others, [count] + [-1] * others), [input.shape[0], *found.shape[1:]])
+    # Or oneDNN would fuse both ops.
+    found = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)
+    return tf.ensure_shape(
+        tf.slice(found, [0] + [0] * others, [count] + [-1] * others),
+        [input.shape[0], *found.shape[1:]],
+    )

@@ -15,7 +15,8 @@ from tfdist.step.step import Step
 class _Replicated:
     """Adds `int()` and `float()`, which TensorFlow's distributed variables lack.
 
-    Our attributes have class defaults: TensorFlow looks up a missing one in a copy, which takes 0.1 ms.
+    Our attributes have class defaults: TensorFlow looks up a missing one in a copy, which takes 0.1
+    ms.
     """
 
     tfdist_placement: Placement = REPLICATED
@@ -29,14 +30,21 @@ class _Replicated:
 
 
 class OnReadVariable(_Replicated, values.SyncOnReadVariable):
-    """A sync-on-read variable: metric state, or Keras 2's moving statistics. Each replica writes its own copy.
+    """A sync-on-read variable: metric state, or Keras 2's moving statistics.
 
-    Reading it outside of a replica needs no collective, so any rank may do so at any time: a sum comes from `tfdist_total`, a mean
-    from the first copy, and every step updates both.
+    Each replica writes its own copy.
+
+    Reading it outside of a replica needs no collective, so any rank may do so at any time: a sum
+    comes from `tfdist_total`, a mean from the first copy, and every step updates both.
     """
 
-    def _update_replica(self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object) -> object:
-        step, copy = self._distribute_strategy.extended.runner.context.step, self._get_on_device_or_primary()
+    def _update_replica(
+        self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
+    ) -> object:
+        step, copy = (
+            self._distribute_strategy.extended.runner.context.step,
+            self._get_on_device_or_primary(),
+        )
         if step is None:
             return update_fn(copy, value, **kwargs)
         mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
@@ -51,7 +59,8 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         if has_peers and self._aggregation == tf.VariableAggregation.MEAN:
             return tf.identity(self._get_replica(0))
         if self._aggregation == tf.VariableAggregation.SUM:
-            with tf.device(self.values[0].device):  # TensorFlow would copy each replica's value to the host
+            # TensorFlow would copy each replica's value to the host.
+            with tf.device(self.values[0].device):
                 return tf.add_n([copy.read_value() for copy in self.values])
         return super()._get_cross_replica()
 
@@ -75,7 +84,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
 
     def distribute_total(self, total: tf.Tensor) -> None:
-        """Makes the copies of all ranks sum to a value; TensorFlow would divide it among them, and round integers."""
+        """Makes the copies of all ranks sum to a value; TensorFlow would divide it among them, and
+        round integers.
+        """
         is_chief = self._distribute_strategy.extended.group.rank == 0
         for index, copy in enumerate(self.values):
             copy.assign(total if is_chief and index == 0 else tf.zeros_like(total))
@@ -85,12 +96,15 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
     def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
         # TensorFlow would divide a restored sum among the copies too.
         return {
-            key: lambda name=self._common_name: _OnReadSaveable(self, name) for key in super()._gather_saveables_for_checkpoint()
+            key: lambda name=self._common_name: _OnReadSaveable(self, name)
+            for key in super()._gather_saveables_for_checkpoint()
         }
 
     def _is_in_replica(self) -> bool:
         context = tf.distribute.get_replica_context()
-        return values_util.in_replica_update_context() or (context is not None and context.strategy is self._distribute_strategy)
+        return values_util.in_replica_update_context() or (
+            context is not None and context.strategy is self._distribute_strategy
+        )
 
 
 class _OnReadSaveable(values._SyncOnReadSaveable):
@@ -109,50 +123,84 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             if placement.fetch is not None:
                 return placement.fetch()
             raise UsageError(
-                "A variable that another rank owns was read within `fit`. In a pipeline over ranks, read the weights of other "
-                "stages in `on_epoch_end`. Their optimizer state, like that of `shard_optimizer`, is gathered when `fit` ends: "
-                "until then save with ModelCheckpoint, or with `model.save` on all ranks.",
+                "A variable that another rank owns was read within `fit`. In a pipeline over "
+                "ranks, read the weights of other stages in `on_epoch_end`. Their optimizer "
+                "state, like that of `shard_optimizer`, is gathered when `fit` ends: until then "
+                "save with ModelCheckpoint, or with `model.save` on all ranks.",
                 variable=self.name,
             )
         return super()._get()
 
-    def _update_replica(self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object) -> object:
+    def _update_replica(
+        self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
+    ) -> object:
         step = self._distribute_strategy.extended.runner.context.step
-        if step is None or self._aggregation != tf.VariableAggregation.NONE or self.tfdist_slot_of is not None:
+        if (
+            step is None
+            or self._aggregation != tf.VariableAggregation.NONE
+            or self.tfdist_slot_of is not None
+        ):
             return super()._update_replica(update_fn, value, **kwargs)
         current, is_local = corrector(), None
-        if current is not None and current.replica.can_scale() and isinstance(value, tf.Tensor | tf.IndexedSlices):
+        if (
+            current is not None
+            and current.replica.can_scale()
+            and isinstance(value, tf.Tensor | tf.IndexedSlices)
+        ):
             value, is_local = current.for_variable(self._get_on_device_or_primary(), value)
         if not self.dtype.is_floating:
             return super()._update_replica(update_fn, value, **kwargs)
-        # In local steps a teacher follows its own student, though its weights look as if an optimizer updated them.
+        # In local steps a teacher follows its own student, though its weights look as if an
+        # optimizer updated them.
         # A scalar that a step stores in a `tf.Variable` is trainable by default.
         is_isolated = self._distribute_strategy.extended.group.is_isolated
         may_differ = is_isolated or not self.trainable or self.shape.rank == 0
-        if may_differ or (is_local is None and not self._distribute_strategy.pipelined and _is_random(value)):
+        if may_differ or (
+            is_local is None and not self._distribute_strategy.pipelined and _is_random(value)
+        ):
             step.written.setdefault(id(self), self)
-            if is_isolated and not self.trainable:  # no other rank's samples make up for an empty shard
-                return _update_unless_empty(step, self._get_on_device_or_primary(), update_fn, value, **kwargs)
+            # No other rank's samples make up for an empty shard.
+            if is_isolated and not self.trainable:
+                return _update_unless_empty(
+                    step, self._get_on_device_or_primary(), update_fn, value, **kwargs
+                )
         elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
             step.assigned_weights.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 
 
 def are_weights(destinations: Sequence[object]) -> bool:
-    """Whether what is reduced to these are gradients. Anything else may be statistics, which must not be compressed."""
+    """Whether what is reduced to these are gradients.
+
+    Anything else may be statistics, which must not be compressed.
+    """
     return all(isinstance(each, MirroredVariable) and each.trainable for each in destinations)
 
 
 def _is_random(value: tf.Tensor) -> bool:
-    """Whether a value depends on random numbers, which differ between replicas; assumed in eager mode."""
-    return tf.executing_eagerly() or any("Random" in op.type or "TruncatedNormal" in op.type for op in upstream_ops(value))
+    """Whether a value depends on random numbers, which differ between replicas; assumed in eager
+    mode.
+    """
+    return tf.executing_eagerly() or any(
+        "Random" in op.type or "TruncatedNormal" in op.type for op in upstream_ops(value)
+    )
 
 
 def _update_unless_empty(
-    step: Step, copy: tf.Variable, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
+    step: Step,
+    copy: tf.Variable,
+    update_fn: Callable[..., object],
+    value: tf.Tensor,
+    **kwargs: object,
 ) -> object:
-    """Updates a replica's copy unless its shard is empty: the mean over no samples is NaN, and would persist."""
-    has_samples = True if step.shards is None else step.shards[values_util.get_current_replica_id_as_int()].has_samples
+    """Updates a replica's copy unless its shard is empty: the mean over no samples is NaN, and
+    would persist.
+    """
+    has_samples = (
+        True
+        if step.shards is None
+        else step.shards[values_util.get_current_replica_id_as_int()].has_samples
+    )
     if has_samples is True:
         return update_fn(copy, value, **kwargs)
     before = copy.read_value()
@@ -162,7 +210,9 @@ def _update_unless_empty(
     with tf.control_dependencies([getattr(updated, "op", updated)]):
         after = copy.read_value()
     # Keras 2 under mixed precision asks for the operation, not for the variable.
-    return copy.assign(tf.where(has_samples, after, before), read_value=kwargs.get("read_value", True))
+    return copy.assign(
+        tf.where(has_samples, after, before), read_value=kwargs.get("read_value", True)
+    )
 
 
 OUR_CLASSES = {values.SyncOnReadVariable: OnReadVariable, values.MirroredVariable: MirroredVariable}

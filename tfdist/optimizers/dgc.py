@@ -24,13 +24,23 @@ from tfdist.state.placement import PARTIAL, placement_of, set_placement
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
-_SETTINGS = ("momentum", "nesterov", "sparsity", "rampup_steps", "dense_below", "values", "momentum_correction", "momentum_masking")
+_SETTINGS = (
+    "momentum",
+    "nesterov",
+    "sparsity",
+    "rampup_steps",
+    "dense_below",
+    "values",
+    "momentum_correction",
+    "momentum_masking",
+)
 _KEY = "rank_and_size"
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class DGC(LayerAdaptation, LocalOptimizer):
-    """Deep gradient compression: momentum SGD that sends the largest elements of the gradient now, and the others later.
+    """Deep gradient compression: momentum SGD that sends the largest elements of the gradient now,
+    and the others later.
 
     ```
     on each rank, g is the sum over its devices
@@ -43,13 +53,15 @@ class DGC(LayerAdaptation, LocalOptimizer):
     m: momentum    s: sparsity    c: clipnorm    gamma: learning_rate    N: ranks
     ```
 
-    In every step, the sent values plus the new residual `v` equal the old residual plus the new gradient: elements are delayed,
-    never lost. One-dimensional and small variables are all-reduced densely, with momentum applied afterwards. If 1 - s is 1/N or
-    more, values and indices would be larger than the gradient, so `v` is all-reduced densely. Use it on slow networks; a single
+    In every step, the sent values plus the new residual `v` equal the old residual plus the new
+    gradient: elements are delayed, never lost. One-dimensional and small variables are all-reduced
+    densely, with momentum applied afterwards. If 1 - s is 1/N or more, values and indices would be
+    larger than the gradient, so `v` is all-reduced densely. Use it on slow networks; a single
     process sends nothing, but computes the same rule.
 
-    That rule, the paper's, loses accuracy in short runs: masking discards what `u` would have added in later steps, and an element
-    that waits meets a lower learning rate. `flush_momentum=True` avoids both with the same traffic, and is recommended:
+    That rule, the paper's, loses accuracy in short runs: masking discards what `u` would have added
+    in later steps, and an element that waits meets a lower learning rate. `flush_momentum=True`
+    avoids both with the same traffic, and is recommended:
 
     ```
     u = m * u + g;   v = v + gamma * u
@@ -57,32 +69,40 @@ class DGC(LayerAdaptation, LocalOptimizer):
     w = w - sum over ranks of what was sent
     ```
 
-    With a `trust_coefficient`, each rank multiplies `g` by `gamma` and the trust ratio of `LARS`, which all ranks share. The norm
-    of the summed gradient is exact in one process and for whatever is all-reduced densely, so with `sparsity=0` this is `LARS`.
-    Otherwise it is estimated from a count sketch of 127 values per variable. Weight decay is never delayed.
+    With a `trust_coefficient`, each rank multiplies `g` by `gamma` and the trust ratio of `LARS`,
+    which all ranks share. The norm of the summed gradient is exact in one process and for whatever
+    is all-reduced densely, so with `sparsity=0` this is `LARS`. Otherwise it is estimated from a
+    count sketch of 127 values per variable. Weight decay is never delayed.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
         momentum: m, in [0, 1). Defaults to 0.9.
         nesterov: Whether to use Nesterov momentum. Defaults to `False`.
         sparsity: s, in [0, 1): the fraction of elements that is not sent. Defaults to 0.999.
-        rampup: The increasing sparsities of the warm-up. Defaults to `(0.75, 0.9375, 0.984375, 0.996)`.
-        rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to 500.
-        clipnorm: c, for each variable; pass the value that you would use without DGC. Defaults to `None`.
+        rampup: The increasing sparsities of the warm-up. Defaults to
+            `(0.75, 0.9375, 0.984375, 0.996)`.
+        rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to
+            500.
+        clipnorm: c, for each variable; pass the value that you would use without DGC. Defaults to
+            `None`.
         global_clipnorm: c, for all variables together. Defaults to `None`.
         dense_below: Variables with fewer elements are all-reduced densely. Defaults to 16384.
-        values: The dtype of sent values, "float32" or "float16"; rounding errors stay in the residual. Defaults to `"float32"`.
-        momentum_correction: `False` is an ablation: `v` sums plain gradients, and momentum follows the sum. Defaults to `True`.
+        values: The dtype of sent values, "float32" or "float16"; rounding errors stay in the
+            residual. Defaults to `"float32"`.
+        momentum_correction: `False` is an ablation: `v` sums plain gradients, and momentum follows
+            the sum. Defaults to `True`.
         momentum_masking: `False` is an ablation: `u` is never set to 0. Defaults to `True`.
         name: The optimizer's name. Defaults to `"DGC"`.
-        flush_momentum: Whether an element's remaining momentum is sent with it. Defaults to `False`, the paper's rule.
+        flush_momentum: Whether an element's remaining momentum is sent with it. Defaults to
+            `False`, the paper's rule.
         trust_coefficient: eta of `LARS`, above 0. Defaults to `None`: momentum SGD.
         epsilon: See `LARS`. Defaults to 1e-9.
         exclude_from_layer_adaptation: See `LARS`. Defaults to `None`.
         weight_decay_multipliers: See `LARS`. Defaults to `None`.
-        **kwargs: Arguments of every Keras optimizer: `weight_decay`, `use_ema`, `ema_momentum`, `ema_overwrite_frequency`; with
-            Keras 3 also `loss_scale_factor` and `gradient_accumulation_steps`. Weight decay is Keras's: dense, and equal on all
-            ranks. With a `trust_coefficient` it is that of `LARS`, and defaults to 1e-4.
+        **kwargs: Arguments of every Keras optimizer: `weight_decay`, `use_ema`, `ema_momentum`,
+            `ema_overwrite_frequency`; with Keras 3 also `loss_scale_factor` and
+            `gradient_accumulation_steps`. Weight decay is Keras's: dense, and equal on all ranks.
+            With a `trust_coefficient` it is that of `LARS`, and defaults to 1e-4.
 
     Raises:
         InvalidArgumentError: If an argument is out of range, or contradicts another.
@@ -96,10 +116,12 @@ class DGC(LayerAdaptation, LocalOptimizer):
         [[-1.0, -1.5], [0.0, 0.0]]
 
     Reference:
-        Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in the authors' code, the threshold is estimated
-        from a sample, and if more than 1.3 times the target passes it, only the largest elements are sent. If fewer pass, the
-        threshold is not adjusted: the others are sent later. `gamma` is applied after the sum, so a change of it takes effect at
-        once, unlike in Keras's SGD with momentum. `flush_momentum` and `trust_coefficient` are not from the paper.
+        Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in the authors'
+        code, the threshold is estimated from a sample, and if more than 1.3 times the target passes
+        it, only the largest elements are sent. If fewer pass, the threshold is not adjusted: the
+        others are sent later. `gamma` is applied after the sum, so a change of it takes effect at
+        once, unlike in Keras's SGD with momentum. `flush_momentum` and `trust_coefficient` are not
+        from the paper.
     """
 
     def __init__(
@@ -126,18 +148,40 @@ class DGC(LayerAdaptation, LocalOptimizer):
         **kwargs: object,
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
-        check_number("dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more")
-        for argument, value in [("sparsity", sparsity), *((f"rampup[{i}]", value) for i, value in enumerate(rampup))]:
-            check_number(argument, value, lambda s: 0 <= s < 1, "the fraction that is not sent, a number in [0, 1)")
+        check_number(
+            "dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more"
+        )
+        for argument, value in [
+            ("sparsity", sparsity),
+            *((f"rampup[{i}]", value) for i, value in enumerate(rampup)),
+        ]:
+            check_number(
+                argument,
+                value,
+                lambda s: 0 <= s < 1,
+                "the fraction that is not sent, a number in [0, 1)",
+            )
         if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
-            message = "`rampup` must increase and stay below `sparsity`: shorten it, or pass `rampup=()` for no warm-up."
+            message = (
+                "`rampup` must increase and stay below `sparsity`: shorten it, or pass "
+                "`rampup=()` for no warm-up."
+            )
             raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
-        check_number("rampup_steps", rampup_steps, lambda n: isinstance(n, int) and n >= 1, "an integer, 1 or more")
+        check_number(
+            "rampup_steps",
+            rampup_steps,
+            lambda n: isinstance(n, int) and n >= 1,
+            "an integer, 1 or more",
+        )
         if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
-            raise InvalidArgumentError("DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue)
+            raise InvalidArgumentError(
+                "DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue
+            )
         if clipnorm is not None and global_clipnorm is not None:
             raise InvalidArgumentError(
-                "Pass `clipnorm` or `global_clipnorm`, not both.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
+                "Pass `clipnorm` or `global_clipnorm`, not both.",
+                clipnorm=clipnorm,
+                global_clipnorm=global_clipnorm,
             )
         for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
             if norm is not None:
@@ -146,14 +190,22 @@ class DGC(LayerAdaptation, LocalOptimizer):
         has_lars = trust_coefficient is not None
         if flush_momentum and not (momentum_correction and momentum_masking):
             raise InvalidArgumentError(
-                "`flush_momentum` sends the momentum that masking removes: leave `momentum_correction` and `momentum_masking` on.",
+                "`flush_momentum` sends the momentum that masking removes: leave "
+                "`momentum_correction` and `momentum_masking` on.",
                 flush_momentum=flush_momentum,
                 momentum_correction=momentum_correction,
                 momentum_masking=momentum_masking,
             )
         if has_lars and not momentum_correction:
-            message = "LARS scales gradients before they enter the momentum: leave `momentum_correction` on."
-            raise InvalidArgumentError(message, trust_coefficient=trust_coefficient, momentum_correction=momentum_correction)
+            message = (
+                "LARS scales gradients before they enter the momentum: leave "
+                "`momentum_correction` on."
+            )
+            raise InvalidArgumentError(
+                message,
+                trust_coefficient=trust_coefficient,
+                momentum_correction=momentum_correction,
+            )
         if not has_lars and (exclude_from_layer_adaptation or weight_decay_multipliers):
             raise InvalidArgumentError(
                 "These arguments configure LARS: also pass `trust_coefficient`.",
@@ -168,25 +220,46 @@ class DGC(LayerAdaptation, LocalOptimizer):
         self.momentum_correction, self.momentum_masking = momentum_correction, momentum_masking
         self.flush_momentum, self._norms = flush_momentum, (clipnorm, global_clipnorm)
         decay = 0.0 if decay is None or self.has_decoupled_decay else decay
-        self._set_adaptation(decay, trust_coefficient, epsilon, exclude_from_layer_adaptation, weight_decay_multipliers)
+        self._set_adaptation(
+            decay,
+            trust_coefficient,
+            epsilon,
+            exclude_from_layer_adaptation,
+            weight_decay_multipliers,
+        )
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
-        self._is_sparse = [len(v.shape) > 1 and v.shape.num_elements() >= self.dense_below for v in map(unwrap, variables)]
+        self._is_sparse = [
+            len(v.shape) > 1 and v.shape.num_elements() >= self.dense_below
+            for v in map(unwrap, variables)
+        ]
         self._rules = [self._rule(variable_path(variable)) for variable in variables]
-        # Each rule's state has other units. It starts with another shape, so that loading that of another rule is refused.
+        # Each rule's state has other units. It starts with another shape, so that loading that of
+        # another rule is refused.
         if self.trust_coefficient:
             self.add_slots(variables, "shared_velocity")
         elif self.flush_momentum:
             self.add_number(1, "flushes_momentum")
-        self.add_slots(variables, "velocity", flat=True, only=self._is_sparse if self.trust_coefficient else None)
+        self.add_slots(
+            variables,
+            "velocity",
+            flat=True,
+            only=self._is_sparse if self.trust_coefficient else None,
+        )
         sparse = [v for v, is_sparse in zip(variables, self._is_sparse, strict=True) if is_sparse]
         self.add_slots(variables, "residual", flat=True, only=self._is_sparse)
         for name in ("residual", "velocity") if self.momentum_correction else ("residual",):
             set_placement([self.slot(name, v) for v in sparse], PARTIAL)
 
     def velocities(self) -> list[tf.Variable]:
-        """The velocities that contain past learning rates, as with LARS; callbacks rescale them when the rate changes."""
-        return [*self.slots("velocity"), *self.slots("shared_velocity")] if self.trust_coefficient else []
+        """The velocities that contain past learning rates, as with LARS; callbacks rescale them
+        when the rate changes.
+        """
+        return (
+            [*self.slots("velocity"), *self.slots("shared_velocity")]
+            if self.trust_coefficient
+            else []
+        )
 
     def exclude_from_weight_decay(
         self, var_list: Sequence[tf.Variable] | None = None, var_names: Sequence[str] | None = None
@@ -211,21 +284,35 @@ class DGC(LayerAdaptation, LocalOptimizer):
         sparse: list[Layer] = []
         for variable, given, gradient in zip(variables, gradients, local, strict=True):
             index = self.index_of(variable)
-            is_embedding = isinstance(distribution.experimental_local_results(given)[0], tf.IndexedSlices)
+            is_embedding = isinstance(
+                distribution.experimental_local_results(given)[0], tf.IndexedSlices
+            )
             is_adapted, decay = (False, 0.0) if is_embedding else self._rules[index]  # as in `LARS`
-            (sparse if self._is_sparse[index] else dense).append(Layer(variable, gradient, is_adapted, decay))
+            (sparse if self._is_sparse[index] else dense).append(
+                Layer(variable, gradient, is_adapted, decay)
+            )
         rule = LarsStep if self.trust_coefficient else MomentumStep
         rule(self, distribution, tf.cast(learning_rate, tf.float32), ranks).run(dense, sparse)
 
     def get_config(self) -> dict[str, object]:
         clipnorm, global_clipnorm = self._norms
         settings = {name: getattr(self, name) for name in _SETTINGS}
-        others = {"rampup": list(self.rampup), "clipnorm": clipnorm, "global_clipnorm": global_clipnorm}
+        others = {
+            "rampup": list(self.rampup),
+            "clipnorm": clipnorm,
+            "global_clipnorm": global_clipnorm,
+        }
         lars = self._adaptation_config() if self.trust_coefficient else {}
-        return {**super().get_config(), **settings, **others, "flush_momentum": self.flush_momentum, **lars}
+        return {
+            **super().get_config(),
+            **settings,
+            **others,
+            "flush_momentum": self.flush_momentum,
+            **lars,
+        }
 
-    # With one file per rank and an unchanged number of ranks, training resumes exactly. With one file for all ranks, the
-    # residuals of the other ranks are dropped, but none is counted twice.
+    # With one file per rank and an unchanged number of ranks, training resumes exactly. With one
+    # file for all ranks, the residuals of the other ranks are dropped, but none is counted twice.
 
     def save_own_variables(self, store: MutableMapping[str, np.ndarray]) -> None:
         super().save_own_variables(store)
@@ -233,14 +320,16 @@ class DGC(LayerAdaptation, LocalOptimizer):
         store[_KEY] = np.array([group.rank, group.size])
 
     def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
-        found = {key: store[key] for key in store.keys() if key != _KEY}  # Keras's store has no iterator
+        # Keras's store has no iterator.
+        found = {key: store[key] for key in store.keys() if key != _KEY}
         super().load_own_variables(found)
         group = group_of(self._distribution_strategy)
         rank, size = (int(number) for number in store[_KEY]) if _KEY in store.keys() else (0, 1)
         if (rank, size) == (group.rank, group.size):
             return
         _log.warning(
-            "The residuals of rank %d of %d are loaded by rank %d of %d; those of other ranks are in their own files, or dropped.",
+            "The residuals of rank %d of %d are loaded by rank %d of %d; those of other ranks "
+            "are in their own files, or dropped.",
             rank, size, rank % group.size, group.size,
         )  # fmt: skip
         if rank % group.size != group.rank:

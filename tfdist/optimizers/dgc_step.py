@@ -27,9 +27,14 @@ class Layer(NamedTuple):
 
 
 class MomentumStep:
-    """Velocities hold plain gradients. Residuals do too, unless momentum is flushed: then they include the learning rate."""
+    """Velocities hold plain gradients.
 
-    def __init__(self, dgc: LocalOptimizer, distribution: tf.distribute.Strategy, rate: tf.Tensor, ranks: int) -> None:
+    Residuals do too, unless momentum is flushed: then they include the learning rate.
+    """
+
+    def __init__(
+        self, dgc: LocalOptimizer, distribution: tf.distribute.Strategy, rate: tf.Tensor, ranks: int
+    ) -> None:
         self._dgc, self._distribution, self._runner = dgc, distribution, runner_of(distribution)
         self._rate, self._ranks = rate, ranks
 
@@ -39,7 +44,9 @@ class MomentumStep:
         rate_before, rate_after = (self._rate, 1.0) if dgc.flush_momentum else (1.0, self._rate)
         for layer in sparse:
             self._accumulate(layer, rate_before)
-        for layer, total in zip(dense, self._runner.exchange_dense([layer.gradient for layer in dense]), strict=True):
+        for layer, total in zip(
+            dense, self._runner.exchange_dense([layer.gradient for layer in dense]), strict=True
+        ):
             self._update_dense(layer, total, self._rate, with_momentum=True)
 
         def send_dense() -> None:
@@ -47,19 +54,33 @@ class MomentumStep:
             totals = self._runner.exchange_dense([residual.read_value() for residual in residuals])
             for layer, residual, total in zip(sparse, residuals, totals, strict=True):
                 residual.assign(tf.zeros_like(residual))
-                self._update_dense(layer, total, rate_after, with_momentum=not dgc.momentum_correction)
+                self._update_dense(
+                    layer, total, rate_after, with_momentum=not dgc.momentum_correction
+                )
 
         if sparse:
-            self._by_stage(send_dense, lambda density: self._send_sparse(sparse, density, rate_before, rate_after))
+            self._by_stage(
+                send_dense,
+                lambda density: self._send_sparse(sparse, density, rate_before, rate_after),
+            )
 
     def _local(self, slot: str, layer: Layer) -> tf.Variable:
         return first_copy(self._dgc.slot(slot, layer.variable))
 
-    def _update(self, layer: Layer, update: Callable[..., None], state: tf.Variable | tf.Tensor, value: tf.Tensor) -> None:
+    def _update(
+        self,
+        layer: Layer,
+        update: Callable[..., None],
+        state: tf.Variable | tf.Tensor,
+        value: tf.Tensor,
+    ) -> None:
         """Calls `update(weights, state, value)` on each device."""
         weights = unwrap(layer.variable)
         self._distribution.extended.update(
-            weights, update, args=(state, *self._runner.group.mirror([value], [weights])), group=False
+            weights,
+            update,
+            args=(state, *self._runner.group.mirror([value], [weights])),
+            group=False,
         )
 
     def _accumulate(self, layer: Layer, rate: tf.Tensor | float) -> None:
@@ -79,7 +100,9 @@ class MomentumStep:
             use_nesterov=self._dgc.nesterov,
         )
 
-    def _by_stage(self, send_dense: Callable[[], None], send_sparse: Callable[[tf.Tensor], None]) -> None:
+    def _by_stage(
+        self, send_dense: Callable[[], None], send_sparse: Callable[[tf.Tensor], None]
+    ) -> None:
         """Calls one of two functions, the second with the density that the warm-up has reached."""
         dgc = self._dgc
         stages = [*dgc.rampup, dgc.sparsity]
@@ -98,24 +121,50 @@ class MomentumStep:
                 send_sparse(density)
 
     def _send_sparse(
-        self, layers: list[Layer], density: tf.Tensor, rate_before: tf.Tensor | float, rate_after: tf.Tensor | float
+        self,
+        layers: list[Layer],
+        density: tf.Tensor,
+        rate_before: tf.Tensor | float,
+        rate_after: tf.Tensor | float,
     ) -> None:
-        """The rates are the factors from a velocity to its residual, and from the residual to the weights."""
+        """The rates are the factors from a velocity to its residual, and from the residual to the
+        weights.
+        """
         dgc, m = self._dgc, self._dgc.momentum
-        # What a velocity would add in all later steps: m + m^2 + ..., which starts one term later with Nesterov.
-        flushed = rate_before * ((m * m if dgc.nesterov else m) / (1 - m)) if dgc.flush_momentum else None
+        # What a velocity would add in all later steps: m + m^2 + ..., which starts one term later
+        # with Nesterov.
+        flushed = (
+            rate_before * ((m * m if dgc.nesterov else m) / (1 - m)) if dgc.flush_momentum else None
+        )
         masks = dgc.momentum_correction and dgc.momentum_masking
-        residuals = [Residual(self._local("residual", x), self._local("velocity", x) if masks else None, flushed) for x in layers]
-        received = exchange_largest(self._runner, residuals, density, dgc.sparsity, dgc.iterations_now(), tf.as_dtype(dgc.values))
+        residuals = [
+            Residual(
+                self._local("residual", x), self._local("velocity", x) if masks else None, flushed
+            )
+            for x in layers
+        ]
+        received = exchange_largest(
+            self._runner,
+            residuals,
+            density,
+            dgc.sparsity,
+            dgc.iterations_now(),
+            tf.as_dtype(dgc.values),
+        )
         for layer, residual, (indices, values) in zip(layers, residuals, received, strict=True):
             if dgc.momentum_correction:
                 self._update(layer, subtract_at, indices, rate_after * values)
             else:
                 self._update_dense(
-                    layer, tf.scatter_nd(indices[:, None], values, residual.values.shape), rate_after, with_momentum=True
+                    layer,
+                    tf.scatter_nd(indices[:, None], values, residual.values.shape),
+                    rate_after,
+                    with_momentum=True,
                 )
 
-    def _update_dense(self, layer: Layer, total: tf.Tensor, rate: tf.Tensor | float, *, with_momentum: bool) -> None:
+    def _update_dense(
+        self, layer: Layer, total: tf.Tensor, rate: tf.Tensor | float, *, with_momentum: bool
+    ) -> None:
         dgc = self._dgc
 
         def update(weights: tf.Variable, velocity: tf.Variable, total: tf.Tensor) -> None:
@@ -132,8 +181,9 @@ class MomentumStep:
 class LarsStep(MomentumStep):
     """Velocities include the learning rate and the trust ratio, as those of `LARS` do.
 
-    What all ranks know, the weight decay and gradients that are all-reduced densely, goes into a velocity that is equal on all of
-    them. Only gradients that are sent sparsely pass through a rank's own velocity and residual.
+    What all ranks know, the weight decay and gradients that are all-reduced densely, goes into a
+    velocity that is equal on all of them. Only gradients that are sent sparsely pass through a
+    rank's own velocity and residual.
     """
 
     def run(self, dense: list[Layer], sparse: list[Layer]) -> None:
@@ -141,8 +191,11 @@ class LarsStep(MomentumStep):
         self._apply_reduced(dense, totals)
 
         def send_dense() -> None:
-            self._apply_reduced(sparse, self._runner.exchange_dense([layer.gradient for layer in sparse]))
-            if self._dgc.sparsity:  # residuals are 0, unless this stage was sparse before more ranks joined
+            self._apply_reduced(
+                sparse, self._runner.exchange_dense([layer.gradient for layer in sparse])
+            )
+            # Residuals are 0, unless this stage was sparse before more ranks joined.
+            if self._dgc.sparsity:
                 with tf.device("CPU:0"):
                     density = tf.constant(min(1 - self._dgc.sparsity, _DRAINED))
                 self._send_sparse(sparse, density, 1.0, 1.0)
@@ -151,20 +204,27 @@ class LarsStep(MomentumStep):
             for layer, sketch in zip(sparse, sketches, strict=True):
                 residual, rate = self._local("residual", layer), self._rate_of(layer, sketch)
                 gradient = tf.reshape(tf.cast(layer.gradient, residual.dtype), [-1])
-                self._dgc._momentum_step(residual, self._local("velocity", layer), gradient, -rate, 0.0)
+                self._dgc._momentum_step(
+                    residual, self._local("velocity", layer), gradient, -rate, 0.0
+                )
                 self._step_shared(layer, None, rate)
             self._send_sparse(sparse, density, 1.0, 1.0)
 
         if sparse:
             self._by_stage(send_dense, send_sparse)
 
-    def _reduce(self, dense: list[Layer], sparse: list[Layer]) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """The sum of each dense gradient; and for each sparse one, a tensor that has about the norm of its sum."""
+    def _reduce(
+        self, dense: list[Layer], sparse: list[Layer]
+    ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
+        """The sum of each dense gradient; and for each sparse one, a tensor that has about the norm
+        of its sum.
+        """
         runner, gradients = self._runner, [layer.gradient for layer in dense]
         if self._ranks == 1:
             return runner.exchange_dense(gradients), [layer.gradient for layer in sparse]
         sketches = [count_sketch(layer.gradient) for layer in sparse]
-        if sketches and runner.group.compresses:  # which could round a small sketch to 0; an all-gather is exact
+        # Which could round a small sketch to 0; an all-gather is exact.
+        if sketches and runner.group.compresses:
             totals, own = runner.exchange_dense(gradients), tf.stack(sketches)
             gathered = tf.reshape(runner.exchange_sparse(own), [self._ranks, *own.shape])
             return totals, tf.unstack(tf.reduce_sum(gathered, 0))
@@ -174,7 +234,11 @@ class LarsStep(MomentumStep):
     def _rate_of(self, layer: Layer, total: tf.Tensor) -> tf.Tensor:
         weights = first_copy(unwrap(layer.variable))
         rate = tf.cast(self._rate, weights.dtype)
-        return rate * self._dgc._trust_ratio(weights.read_value(), total, layer.decay) if layer.is_adapted else rate
+        return (
+            rate * self._dgc._trust_ratio(weights.read_value(), total, layer.decay)
+            if layer.is_adapted
+            else rate
+        )
 
     def _apply_reduced(self, layers: list[Layer], totals: list[tf.Tensor]) -> None:
         for layer, total in zip(layers, totals, strict=True):
@@ -182,10 +246,14 @@ class LarsStep(MomentumStep):
 
     def _step_shared(self, layer: Layer, total: tf.Tensor | None, rate: tf.Tensor) -> None:
         def update(weights: tf.Variable, velocity: tf.Variable, total: tf.Tensor) -> None:
-            self._dgc._momentum_step(weights, velocity, tf.cast(total, weights.dtype), rate, layer.decay)
+            self._dgc._momentum_step(
+                weights, velocity, tf.cast(total, weights.dtype), rate, layer.decay
+            )
 
         def decay(weights: tf.Variable, velocity: tf.Variable, rate: tf.Tensor) -> None:
-            self._dgc._momentum_step(weights, velocity, layer.decay * weights.read_value(), rate, 0.0)
+            self._dgc._momentum_step(
+                weights, velocity, layer.decay * weights.read_value(), rate, 0.0
+            )
 
         velocity = self._dgc.slot("shared_velocity", layer.variable)
         if total is None:

@@ -6,7 +6,13 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_reduced
-from tfdist._compat.optimizers.capabilities import accumulates, check_optimizer, clips, scales_loss, wants_local
+from tfdist._compat.optimizers.capabilities import (
+    accumulates,
+    check_optimizer,
+    clips,
+    scales_loss,
+    wants_local,
+)
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
@@ -24,18 +30,19 @@ class GlobalClip(Wrapper):
     global_clipnorm c:    all                *=  min(1, c / |all G together|)
     ```
 
-    Keras 3 clips each replica's gradient before the all-reduce, which differs from training on one device: with a norm of 1, +10
-    and -9 become +1 and -1, whose sum is 0 instead of 1.
+    Keras 3 clips each replica's gradient before the all-reduce, which differs from training on one
+    device: with a norm of 1, +10 and -9 become +1 and -1, whose sum is 0 instead of 1.
 
     Args:
         optimizer: Any Keras optimizer that does no clipping of its own.
         clipnorm: The maximum norm of each variable's gradient, above 0.
-        global_clipnorm: The maximum norm of all gradients together, above 0. Pass exactly one of the two.
+        global_clipnorm: The maximum norm of all gradients together, above 0. Pass exactly one of
+            the two.
         name: The optimizer's name. Defaults to `"GlobalClip"`.
 
     Raises:
-        ValueError: Unless exactly one positive norm is given; or if the optimizer clips, accumulates, sparsifies or scales the
-            loss.
+        ValueError: Unless exactly one positive norm is given; or if the optimizer clips,
+            accumulates, sparsifies or scales the loss.
 
     Example:
         >>> w = tf.Variable([0.0, 0.0])
@@ -58,15 +65,24 @@ class GlobalClip(Wrapper):
     ) -> None:
         if (clipnorm is None) == (global_clipnorm is None):
             raise InvalidArgumentError(
-                "Pass exactly one of `clipnorm` and `global_clipnorm`.", clipnorm=clipnorm, global_clipnorm=global_clipnorm
+                "Pass exactly one of `clipnorm` and `global_clipnorm`.",
+                clipnorm=clipnorm,
+                global_clipnorm=global_clipnorm,
             )
-        argument, norm = ("clipnorm", clipnorm) if global_clipnorm is None else ("global_clipnorm", global_clipnorm)
+        argument, norm = (
+            ("clipnorm", clipnorm)
+            if global_clipnorm is None
+            else ("global_clipnorm", global_clipnorm)
+        )
         check_number(argument, norm, lambda n: n > 0, "a number above 0")
         reasons = {
             "it clips already": clips(optimizer),
-            "put accumulation outside, as in GradientAccumulation(GlobalClip(optimizer, ...), steps)": accumulates(optimizer),
+            "put accumulation outside, as in GradientAccumulation(GlobalClip(optimizer, ...), "
+            "steps)": accumulates(optimizer),
             "it reduces gradients itself, and has a `clipnorm` of its own": wants_local(optimizer),
-            "put loss scaling outside, as in LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(optimizer),
+            "put loss scaling outside, as in LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(
+                optimizer
+            ),
         }
         check_optimizer(optimizer, "GlobalClip", reasons)
         super().__init__(optimizer, name)
@@ -81,11 +97,19 @@ class GlobalClip(Wrapper):
         return {**super().get_config(), "clipnorm": clipnorm, "global_clipnorm": global_clipnorm}
 
 
-def clip(gradients: list[Gradient], clipnorm: float | None, global_clipnorm: float | None) -> list[Gradient]:
-    """Clips each gradient by its own norm, or all by their global norm; does nothing if both are None."""
+def clip(
+    gradients: list[Gradient], clipnorm: float | None, global_clipnorm: float | None
+) -> list[Gradient]:
+    """Clips each gradient by its own norm, or all by their global norm; does nothing if both are
+    None.
+    """
     if clipnorm is not None:
         return [tf.clip_by_norm(gradient, clipnorm) for gradient in gradients]
     if global_clipnorm is None:
         return gradients
     stage = runner_of(tf.distribute.get_strategy()).stage
-    return tf.clip_by_global_norm(gradients, global_clipnorm)[0] if stage is None else stage.clip(gradients, global_clipnorm)
+    return (
+        tf.clip_by_global_norm(gradients, global_clipnorm)[0]
+        if stage is None
+        else stage.clip(gradients, global_clipnorm)
+    )

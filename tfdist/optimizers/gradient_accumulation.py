@@ -26,23 +26,26 @@ class GradientAccumulation(Wrapper):
                            a = 0
     ```
 
-    Batches left over at the end of an epoch count towards the next one; a partial batch counts as one. NaN or infinity stays for at
-    most its n batches, and inside a `LossScaleOptimizer` it is not added at all. A model that is saved between two updates
-    holds the gradients accumulated on the first device of the rank that writes it. An elastic job all-reduces every batch, so that
-    no gradient is lost with a rank.
+    Batches left over at the end of an epoch count towards the next one; a partial batch counts as
+    one. NaN or infinity stays for at most its n batches, and inside a `LossScaleOptimizer` it is
+    not added at all. A model that is saved between two updates holds the gradients accumulated on
+    the first device of the rank that writes it. An elastic job all-reduces every batch, so that no
+    gradient is lost with a rank.
 
     Args:
-        optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not batches.
+        optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not
+            batches.
         steps: n, the number of batches per update, 1 or more.
         name: The optimizer's name. Defaults to `"GradientAccumulation"`.
 
     Attributes:
-        steps: A variable: `optimizer.steps.assign(8)` between two epochs raises the global batch size without retracing, as
-            `tfdist.callbacks.BatchSizeRamp` does.
+        steps: A variable: `optimizer.steps.assign(8)` between two epochs raises the global batch
+            size without retracing, as `tfdist.callbacks.BatchSizeRamp` does.
         first_steps: The initial value of `steps`.
 
     Raises:
-        ValueError: If `steps` is not a positive integer, or the optimizer already accumulates or scales the loss.
+        ValueError: If `steps` is not a positive integer, or the optimizer already accumulates or
+            scales the loss.
 
     Example:
         >>> w = tf.Variable(0.0)
@@ -56,11 +59,16 @@ class GradientAccumulation(Wrapper):
     wants_local = True
     accumulates = True
 
-    def __init__(self, optimizer: keras.optimizers.Optimizer, steps: int, name: str = "GradientAccumulation") -> None:
-        check_number("steps", steps, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
+    def __init__(
+        self, optimizer: keras.optimizers.Optimizer, steps: int, name: str = "GradientAccumulation"
+    ) -> None:
+        check_number(
+            "steps", steps, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more"
+        )
         reasons = {
             "it accumulates already": accumulates(optimizer),
-            "put loss scaling outside, as in LossScaleOptimizer(GradientAccumulation(optimizer, steps))": scales_loss(optimizer),
+            "put loss scaling outside, as in LossScaleOptimizer(GradientAccumulation(optimizer, "
+            "steps))": scales_loss(optimizer),
         }
         check_optimizer(optimizer, "GradientAccumulation", reasons)
         super().__init__(optimizer, name)
@@ -78,7 +86,9 @@ class GradientAccumulation(Wrapper):
             variables,
             [self.slot("accumulated", variable) for variable in variables],
             self._next_batch,
-            lambda means, are_reduced: (apply_reduced if are_reduced else apply_local)(self.inner_optimizer, means, variables),
+            lambda means, are_reduced: (apply_reduced if are_reduced else apply_local)(
+                self.inner_optimizer, means, variables
+            ),
             are_reduced=reduces,
         )
 
@@ -94,7 +104,8 @@ class GradientAccumulation(Wrapper):
 
     def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
         raise UnsupportedError(
-            "`GradientAccumulation` needs the gradients of each replica, before the all-reduce: make it the outer wrapper."
+            "`GradientAccumulation` needs the gradients of each replica, before the all-reduce: "
+            "make it the outer wrapper."
         )
 
     def get_config(self) -> dict[str, object]:

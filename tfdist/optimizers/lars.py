@@ -16,7 +16,8 @@ from tfdist.optimizers.layer_adaptation import LayerAdaptation, refuse_exclusion
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class LARS(LayerAdaptation, Optimizer):
-    """Layer-wise adaptive rate scaling: momentum SGD whose update of each layer is proportional to the norm of its weights.
+    """Layer-wise adaptive rate scaling: momentum SGD whose update of each layer is proportional to
+    the norm of its weights.
 
     ```
     lambda = eta * |w| / (|g| + beta * |w| + epsilon)         1 where |w| or |g| is 0
@@ -26,23 +27,26 @@ class LARS(LayerAdaptation, Optimizer):
     eta: trust_coefficient    beta: weight_decay    m: momentum    gamma: learning_rate
     ```
 
-    By default, biases and normalization parameters have lambda = 1 and beta = 0. Use it with warm-up, for batches so large that SGD
-    with a scaled learning rate diverges.
+    By default, biases and normalization parameters have lambda = 1 and beta = 0. Use it with
+    warm-up, for batches so large that SGD with a scaled learning rate diverges.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
         momentum: m, in [0, 1). Defaults to 0.9.
-        weight_decay: beta, 0 or more. As in the paper, and unlike in Keras, it is added to the gradient. Defaults to 1e-4.
-        trust_coefficient: eta, above 0; None for lambda = 1 everywhere, which is momentum SGD. Defaults to 0.001.
+        weight_decay: beta, 0 or more. As in the paper, and unlike in Keras, it is added to the
+            gradient. Defaults to 1e-4.
+        trust_coefficient: eta, above 0; None for lambda = 1 everywhere, which is momentum SGD.
+            Defaults to 0.001.
         epsilon: 0 or more. Defaults to 1e-9.
         nesterov: Whether to use Nesterov momentum. Defaults to `False`.
-        exclude_from_layer_adaptation: Regular expressions; a variable whose path contains a match has lambda = 1 and beta = 0.
-            Defaults to `None`: biases, gammas, betas and scales.
-        weight_decay_multipliers: Maps regular expressions to factors of beta. The first match applies, even to an excluded
-            variable. Defaults to `None`.
+        exclude_from_layer_adaptation: Regular expressions; a variable whose path contains a match
+            has lambda = 1 and beta = 0. Defaults to `None`: biases, gammas, betas and scales.
+        weight_decay_multipliers: Maps regular expressions to factors of beta. The first match
+            applies, even to an excluded variable. Defaults to `None`.
         name: The optimizer's name. Defaults to `"LARS"`.
-        **kwargs: Arguments of every Keras optimizer: `clipnorm`, `clipvalue`, `global_clipnorm`, `use_ema`, `ema_momentum`,
-            `ema_overwrite_frequency`; with Keras 3 also `loss_scale_factor` and `gradient_accumulation_steps`.
+        **kwargs: Arguments of every Keras optimizer: `clipnorm`, `clipvalue`, `global_clipnorm`,
+            `use_ema`, `ema_momentum`, `ema_overwrite_frequency`; with Keras 3 also
+            `loss_scale_factor` and `gradient_accumulation_steps`.
 
     Raises:
         InvalidArgumentError: If an argument is out of range.
@@ -55,9 +59,11 @@ class LARS(LayerAdaptation, Optimizer):
         [3.0, 3.5]
 
     Reference:
-        You, Gitman and Ginsburg 2017, arXiv 1708.03888, equations 5 and 6. As there, momentum accumulates `gamma * lambda * g`, so
-        a new learning rate affects the gradient term at once and the velocity gradually. Norms are computed after the all-reduce,
-        in float32. Sparse gradients of embeddings have lambda = 1 and beta = 0, since their norm is not that of the layer.
+        You, Gitman and Ginsburg 2017, arXiv 1708.03888, equations 5 and 6. As there, momentum
+        accumulates `gamma * lambda * g`, so a new learning rate affects the gradient term at once
+        and the velocity gradually. Norms are computed after the all-reduce, in float32. Sparse
+        gradients of embeddings have lambda = 1 and beta = 0, since their norm is not that of the
+        layer.
     """
 
     def __init__(
@@ -77,7 +83,13 @@ class LARS(LayerAdaptation, Optimizer):
         super().__init__(learning_rate, name, weight_decay=None, **kwargs)
         self.momentum, self.nesterov = momentum, nesterov
         decay = 0.0 if self.has_decoupled_decay else weight_decay
-        self._set_adaptation(decay, trust_coefficient, epsilon, exclude_from_layer_adaptation, weight_decay_multipliers)
+        self._set_adaptation(
+            decay,
+            trust_coefficient,
+            epsilon,
+            exclude_from_layer_adaptation,
+            weight_decay_multipliers,
+        )
         self._rules: list[tuple[bool, float]] = []
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
@@ -94,7 +106,10 @@ class LARS(LayerAdaptation, Optimizer):
         return first_copy(self.slot("velocity", variable)).read_value()
 
     def velocities(self) -> list[tf.Variable]:
-        """The velocity of each variable. It contains past learning rates, so callbacks apply momentum correction to it."""
+        """The velocity of each variable.
+
+        It contains past learning rates, so callbacks apply momentum correction to it.
+        """
         return self.slots("velocity")
 
     def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
@@ -104,12 +119,21 @@ class LARS(LayerAdaptation, Optimizer):
         adapted, decay = self._rules[self.index_of(variable)]
         if adapted:
             learning_rate = learning_rate * self._trust_ratio(variable, gradient, decay)
-        self._momentum_step(variable, self.slot("velocity", variable), gradient, learning_rate, decay)
+        self._momentum_step(
+            variable, self.slot("velocity", variable), gradient, learning_rate, decay
+        )
 
     def get_config(self) -> dict[str, object]:
-        return {**super().get_config(), "momentum": self.momentum, "nesterov": self.nesterov, **self._adaptation_config()}
+        return {
+            **super().get_config(),
+            "momentum": self.momentum,
+            "nesterov": self.nesterov,
+            **self._adaptation_config(),
+        }
 
-    def _update_slices(self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
+    def _update_slices(
+        self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor
+    ) -> None:
         velocity, momentum = self.slot("velocity", variable), tf.cast(self.momentum, variable.dtype)
         step = tf.IndexedSlices(-gradient.values * learning_rate, gradient.indices)
         velocity.assign(velocity * momentum)

@@ -30,12 +30,22 @@ class LayerAdaptation:
         check_number("weight_decay", weight_decay, lambda d: d >= 0, "a number of 0 or more")
         check_number("epsilon", epsilon, lambda e: e >= 0, "a number of 0 or more")
         if trust_coefficient is not None:
-            check_number("trust_coefficient", trust_coefficient, lambda t: t > 0, "a number above 0, or None for plain momentum")
+            check_number(
+                "trust_coefficient",
+                trust_coefficient,
+                lambda t: t > 0,
+                "a number above 0, or None for plain momentum",
+            )
         _check_patterns("exclude_from_layer_adaptation", exclude_from_layer_adaptation)
         multipliers = dict(weight_decay_multipliers or {})
         _check_patterns("weight_decay_multipliers", multipliers)
         for pattern, number in multipliers.items():
-            check_number(f"weight_decay_multipliers[{pattern!r}]", number, lambda n: n >= 0, "a number of 0 or more")
+            check_number(
+                f"weight_decay_multipliers[{pattern!r}]",
+                number,
+                lambda n: n >= 0,
+                "a number of 0 or more",
+            )
         self.trust_coefficient, self.epsilon = trust_coefficient, epsilon
         excluded = exclude_from_layer_adaptation
         self.exclude_from_layer_adaptation = None if excluded is None else tuple(excluded)
@@ -54,10 +64,20 @@ class LayerAdaptation:
 
     def _rule(self, path: str) -> tuple[bool, float]:
         """Whether a variable has a trust ratio, and its weight decay."""
-        patterns = _DEFAULT_EXCLUDED if self.exclude_from_layer_adaptation is None else self.exclude_from_layer_adaptation
+        patterns = (
+            _DEFAULT_EXCLUDED
+            if self.exclude_from_layer_adaptation is None
+            else self.exclude_from_layer_adaptation
+        )
         excluded = any(re.search(pattern, path) for pattern in patterns)
-        multipliers = (number for pattern, number in self.weight_decay_multipliers.items() if re.search(pattern, path))
-        return self.trust_coefficient is not None and not excluded, self._decay * next(multipliers, 0.0 if excluded else 1.0)
+        multipliers = (
+            number
+            for pattern, number in self.weight_decay_multipliers.items()
+            if re.search(pattern, path)
+        )
+        return self.trust_coefficient is not None and not excluded, self._decay * next(
+            multipliers, 0.0 if excluded else 1.0
+        )
 
     def _trust_ratio(self, weights: tf.Variable, gradient: tf.Tensor, decay: float) -> tf.Tensor:
         """lambda, in the dtype of the weights; only the norm of `gradient` counts."""
@@ -66,11 +86,17 @@ class LayerAdaptation:
         return tf.cast(tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0), weights.dtype)
 
     def _momentum_step(
-        self, weights: tf.Variable, velocity: tf.Variable, gradient: tf.Tensor, rate: tf.Tensor, decay: float
+        self,
+        weights: tf.Variable,
+        velocity: tf.Variable,
+        gradient: tf.Tensor,
+        rate: tf.Tensor,
+        decay: float,
     ) -> None:
         if decay:
             gradient = gradient + tf.cast(decay, weights.dtype) * weights
-        # One pass over the data. It rounds as Keras's SGD does, which has a pass for each operation.
+        # One pass over the data. It rounds as Keras's SGD does, which has a pass for each
+        # operation.
         tf.raw_ops.ResourceApplyKerasMomentum(
             var=weights.handle,
             accum=velocity.handle,
@@ -84,7 +110,8 @@ class LayerAdaptation:
 def refuse_exclusion(var_names: Sequence[str] | None) -> NoReturn:
     """Refuses Keras's `exclude_from_weight_decay`, which would have no effect."""
     raise UnsupportedError(
-        "LARS adds weight decay to the gradient: exclude variables by `weight_decay_multipliers={'embedding': 0.0}`.",
+        "LARS adds weight decay to the gradient: exclude variables by "
+        "`weight_decay_multipliers={'embedding': 0.0}`.",
         var_names=var_names,
     )
 
@@ -96,9 +123,13 @@ def _norm(x: tf.Tensor) -> tf.Tensor:
 
 def _check_patterns(name: str, patterns: Iterable[str] | None) -> None:
     if isinstance(patterns, str):
-        raise InvalidArgumentError(f"`{name}` must be a list of regular expressions, not one string.", **{name: patterns})
+        raise InvalidArgumentError(
+            f"`{name}` must be a list of regular expressions, not one string.", **{name: patterns}
+        )
     for pattern in patterns or ():
         try:
             re.compile(pattern)
         except (re.error, TypeError) as error:
-            raise InvalidArgumentError(f"`{name}` must contain regular expressions ({error}).", pattern=pattern) from error
+            raise InvalidArgumentError(
+                f"`{name}` must contain regular expressions ({error}).", pattern=pattern
+            ) from error

@@ -1,10 +1,19 @@
-"""The sparse exchange of DGC: takes the largest elements out of each rank's residuals, and all-gathers them."""
+"""The sparse exchange of DGC: takes the largest elements out of each rank's residuals, and
+all-gathers them.
+"""
 
 from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist.optimizers.selection import all_gather_padded, join, select, select_padded, split, to_wire
+from tfdist.optimizers.selection import (
+    all_gather_padded,
+    join,
+    select,
+    select_padded,
+    split,
+    to_wire,
+)
 from tfdist.step.runner import StepRunner
 
 
@@ -18,32 +27,46 @@ class Residual(NamedTuple):
     """The multiple of the velocity that is sent with a value; None if it is discarded."""
 
     def take(self, indices: tf.Tensor, is_sent: tf.Tensor, wire: tf.DType) -> tf.Tensor:
-        """Removes elements, and returns them in the wire's dtype; padding, for which `is_sent` is false, gives zeros."""
+        """Removes elements, and returns them in the wire's dtype; padding, for which `is_sent` is
+        false, gives zeros.
+        """
         exact = kept = tf.gather(self.values, indices)
         zeros = tf.zeros_like(kept)
         if self.velocity is not None:
             velocity = tf.gather(self.velocity, indices)
-            self.velocity.scatter_update(tf.IndexedSlices(tf.where(is_sent, zeros, velocity), indices))
+            self.velocity.scatter_update(
+                tf.IndexedSlices(tf.where(is_sent, zeros, velocity), indices)
+            )
             _allow_dense_reads(self.velocity)
             if self.flushed is not None:
                 exact = kept + tf.cast(self.flushed, kept.dtype) * velocity
         sent = to_wire(tf.where(is_sent, exact, zeros), wire)
         error = exact - tf.cast(sent, exact.dtype)
-        error = tf.where(tf.math.is_finite(error), error, zeros)  # values that are not finite leave no residual
+        # Values that are not finite leave no residual.
+        error = tf.where(tf.math.is_finite(error), error, zeros)
         self.values.scatter_update(tf.IndexedSlices(tf.where(is_sent, error, kept), indices))
         _allow_dense_reads(self.values)
         return sent
 
 
 def exchange_largest(
-    runner: StepRunner, residuals: list[Residual], density: tf.Tensor, sparsity: float, steps: tf.Tensor, wire: tf.DType
+    runner: StepRunner,
+    residuals: list[Residual],
+    density: tf.Tensor,
+    sparsity: float,
+    steps: tf.Tensor,
+    wire: tf.DType,
 ) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """The indices and float32 values that all ranks have taken from each residual; `select` explains the arguments."""
+    """The indices and float32 values that all ranks have taken from each residual; `select`
+    explains the arguments.
+    """
     selected = []
     if runner.group.device:
         with tf.device(runner.group.device):
             for residual in residuals:
-                indices, is_sent = select_padded(residual.values.read_value(), density, sparsity, tf.cast(steps, tf.int64))
+                indices, is_sent = select_padded(
+                    residual.values.read_value(), density, sparsity, tf.cast(steps, tf.int64)
+                )
                 selected.append((indices, residual.take(indices, is_sent, wire)))
             return all_gather_padded(selected, runner.exchange_sparse)
     for residual in residuals:

@@ -15,7 +15,8 @@ from tfdist.integration.optimizers.optimizer import Optimizer
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class RMSpropToSGD(Optimizer):
-    """A transition from RMSprop, which is stable early in large-batch training, to momentum SGD, which converges better.
+    """A transition from RMSprop, which is stable early in large-batch training, to momentum SGD,
+    which converges better.
 
     ```
     m = mu_2 * m + (1 - mu_2) * g^2
@@ -26,12 +27,14 @@ class RMSpropToSGD(Optimizer):
     a: sgd_share    eta: learning_rate    eta_RMS: rmsprop_rate    mu_1: momentum    mu_2: rho
     ```
 
-    `tfdist.callbacks.OptimizerHandover` raises `a` from 0 to 1 during training. With `a = 1` it is momentum SGD.
+    `tfdist.callbacks.OptimizerHandover` raises `a` from 0 to 1 during training. With `a = 1` it is
+    momentum SGD.
 
     Args:
         learning_rate: eta, the learning rate of SGD; a float, or a `LearningRateSchedule`.
         momentum: mu_1, in [0, 1). Defaults to 0.9.
-        rmsprop_rate: eta_RMS, the learning rate of RMSprop, above 0; independent of `learning_rate`. Defaults to 3e-4.
+        rmsprop_rate: eta_RMS, the learning rate of RMSprop, above 0; independent of
+            `learning_rate`. Defaults to 3e-4.
         rho: mu_2, in [0, 1). Defaults to 0.99.
         epsilon: Above 0. Defaults to 1e-8.
         name: The optimizer's name. Defaults to `"RMSpropToSGD"`.
@@ -52,12 +55,14 @@ class RMSpropToSGD(Optimizer):
         [0.5]
 
     Reference:
-        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1, equations 1 to 3, and its defaults. The paper has one
-        velocity, D + R / eta. That is equivalent for a constant eta, but would amplify RMSprop's part when eta rises, as at a
-        restart of `CosineAnnealing`. Sparse gradients are made dense: m decays in every step, even for unused embeddings.
+        Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1, equations 1 to 3, and its
+        defaults. The paper has one velocity, D + R / eta. That is equivalent for a constant eta,
+        but would amplify RMSprop's part when eta rises, as at a restart of `CosineAnnealing`.
+        Sparse gradients are made dense: m decays in every step, even for unused embeddings.
     """
 
-    # 0.1.0 saved D + R / eta as the velocity. With that as D, and R = 0, the next steps are the same.
+    # 0.1.0 saved D + R / eta as the velocity. With that as D, and R = 0, the next steps are the
+    # same.
     slots_since_1_0 = ("rmsprop_velocity",)
 
     def __init__(
@@ -75,7 +80,12 @@ class RMSpropToSGD(Optimizer):
         check_number("rho", rho, lambda r: 0 <= r < 1, "a number in [0, 1)")
         check_number("epsilon", epsilon, lambda e: e > 0, "a number above 0")
         super().__init__(learning_rate, name, **kwargs)
-        self.momentum, self.rmsprop_rate, self.rho, self.epsilon = momentum, rmsprop_rate, rho, epsilon
+        self.momentum, self.rmsprop_rate, self.rho, self.epsilon = (
+            momentum,
+            rmsprop_rate,
+            rho,
+            epsilon,
+        )
         self.sgd_share = self.add_number(0.0, "sgd_share")
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
@@ -85,14 +95,23 @@ class RMSpropToSGD(Optimizer):
 
     def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         gradient, dtype = tf.convert_to_tensor(gradient), variable.dtype
-        mean_square, *velocities = (self.slot(name, variable) for name in ("mean_square", "velocity", "rmsprop_velocity"))
+        mean_square, *velocities = (
+            self.slot(name, variable) for name in ("mean_square", "velocity", "rmsprop_velocity")
+        )
         mean_square.assign(self.rho * mean_square + (1 - self.rho) * tf.square(gradient))
         share = tf.cast(unwrap(self.sgd_share), dtype)
-        adapted = tf.cast(self.rmsprop_rate, dtype) / (tf.sqrt(mean_square) + tf.cast(self.epsilon, dtype))
+        adapted = tf.cast(self.rmsprop_rate, dtype) / (
+            tf.sqrt(mean_square) + tf.cast(self.epsilon, dtype)
+        )
         for velocity, rate in zip(velocities, (share, (1 - share) * adapted), strict=True):
             velocity.assign(self.momentum * velocity - rate * gradient)
         by_sgd, by_rmsprop = velocities
         variable.assign_add(tf.where(learning_rate > 0, learning_rate * by_sgd + by_rmsprop, 0))
 
     def get_config(self) -> dict[str, object]:
-        return {**super().get_config(), **{name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")}}
+        return {
+            **super().get_config(),
+            **{
+                name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")
+            },
+        }

@@ -15,7 +15,9 @@ _TOLERANCE = 1.3
 _STEP_BETWEEN_SAMPLES = 7919  # a prime, so that every position is sampled in turn
 
 
-def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tf.Tensor:
+def select(
+    residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor
+) -> tf.Tensor:
     """Approximate top-k: the indices of the elements of largest magnitude.
 
     ```
@@ -23,8 +25,8 @@ def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.
     indices   = where |x| reaches the threshold; if these are more than 1.3 * density * n, the density * n largest of them
     ```
 
-    Zeros are never selected; NaN always is, up to the limit. `sparsity` is one minus the lowest density that will be requested;
-    `offset` changes in every step, and moves the sample.
+    Zeros are never selected; NaN always is, up to the limit. `sparsity` is one minus the lowest
+    density that will be requested; `offset` changes in every step, and moves the sample.
 
     Example:
         >>> select(tf.constant([0.0, -3.0, 1.0, 2.0]), tf.constant(0.5), 0.5, tf.constant(0)).numpy().tolist()
@@ -32,7 +34,9 @@ def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.
     """
     length = int(residual.shape[0])
     magnitude = tf.abs(residual)
-    threshold = tf.maximum(_threshold(magnitude, density, sparsity, offset), np.finfo(np.float32).tiny)
+    threshold = tf.maximum(
+        _threshold(magnitude, density, sparsity, offset), np.finfo(np.float32).tiny
+    )
     # "Not less than", since that holds for NaN.
     indices = tf.cast(tf.where(tf.logical_not(magnitude < threshold))[:, 0], tf.int32)
     wanted = tf.cast(tf.math.ceil(density * length), tf.int32)
@@ -45,43 +49,74 @@ def select(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.
     return tf.cond(too_many, largest, lambda: indices)
 
 
-def select_padded(residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-    """`select` in shapes that only `density` decides, so that a GPU need not report any to the host.
+def select_padded(
+    residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor
+) -> tuple[tf.Tensor, tf.Tensor]:
+    """`select` in shapes that only `density` decides, so that a GPU need not report any to the
+    host.
 
-    Returns the int64 indices of as many of the largest elements as could be selected, and whether each of them is.
+    Returns the int64 indices of as many of the largest elements as could be selected, and whether
+    each of them is.
     """
     length = int(residual.shape[0])
     count, stride = sample_of(length, sparsity)
     with tf.device("CPU:0"):
-        wanted, in_sample = tf.math.ceil(density * length), tf.cast(tf.math.ceil(density * count), tf.int32)
+        wanted, in_sample = (
+            tf.math.ceil(density * length),
+            tf.cast(tf.math.ceil(density * count), tf.int32),
+        )
         limit = tf.minimum(tf.cast(_TOLERANCE * wanted, tf.int32), length)
         positions = tf.cast(limit, tf.int64)
-    magnitude = tf.where(tf.math.is_nan(residual), tf.constant(np.inf, residual.dtype), tf.abs(residual))
+    magnitude = tf.where(
+        tf.math.is_nan(residual), tf.constant(np.inf, residual.dtype), tf.abs(residual)
+    )
     # TensorFlow computes with int32 on the host. The product wraps around as in `_threshold`.
-    start = ((offset * _STEP_BETWEEN_SAMPLES + 2**31) % 2**32 - 2**31) % (length - stride * (count - 1))
+    start = ((offset * _STEP_BETWEEN_SAMPLES + 2**31) % 2**32 - 2**31) % (
+        length - stride * (count - 1)
+    )
     sample = tf.gather(magnitude, start + stride * _range(count))
-    threshold = tf.maximum(tf.reduce_min(tf.math.top_k(sample, in_sample, sorted=False).values), np.finfo(np.float32).tiny)
+    threshold = tf.maximum(
+        tf.reduce_min(tf.math.top_k(sample, in_sample, sorted=False).values),
+        np.finfo(np.float32).tiny,
+    )
     passed = tf.math.count_nonzero(magnitude >= threshold)
-    is_selected = _range(positions) < tf.where(passed > positions, tf.cast(wanted, tf.int64), passed)
+    is_selected = _range(positions) < tf.where(
+        passed > positions, tf.cast(wanted, tf.int64), passed
+    )
     return tf.cast(tf.math.top_k(magnitude, limit).indices, tf.int64), is_selected
 
 
-def all_gather_padded(selected: list[tuple[tf.Tensor, tf.Tensor]], gather: Gather) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """The indices and float32 values of all ranks for each array, in one message; all ranks have equally many."""
+def all_gather_padded(
+    selected: list[tuple[tf.Tensor, tf.Tensor]], gather: Gather
+) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    """The indices and float32 values of all ranks for each array, in one message.
+
+    All ranks have equally many.
+    """
     indices, values = (tf.concat(list(parts), 0) for parts in zip(*selected, strict=True))
     width, count = values.dtype.size, tf.size(values)
-    rows = tf.concat([tf.bitcast(values, tf.uint8), tf.bitcast(tf.cast(indices, tf.int32), tf.uint8)], 1)
+    rows = tf.concat(
+        [tf.bitcast(values, tf.uint8), tf.bitcast(tf.cast(indices, tf.int32), tf.uint8)], 1
+    )
     padded = count + count % 2  # to whole words
-    received = gather(with_lengths(tf.concat([rows, tf.zeros([count % 2, width + 4], tf.uint8)], 0), padded))
+    received = gather(
+        with_lengths(tf.concat([rows, tf.zeros([count % 2, width + 4], tf.uint8)], 0), padded)
+    )
     received = tf.reshape(received, [-1, padded, width + 4])
     values = tf.cast(tf.bitcast(received[..., :width], values.dtype), tf.float32)
     indices = tf.cast(tf.bitcast(received[..., width:], tf.int32), tf.int64)
-    bounds = itertools.pairwise(itertools.accumulate((tf.size(part) for _, part in selected), initial=0))
-    return [(tf.reshape(indices[:, start:end], [-1]), tf.reshape(values[:, start:end], [-1])) for start, end in bounds]
+    bounds = itertools.pairwise(
+        itertools.accumulate((tf.size(part) for _, part in selected), initial=0)
+    )
+    return [
+        (tf.reshape(indices[:, start:end], [-1]), tf.reshape(values[:, start:end], [-1]))
+        for start, end in bounds
+    ]
 
 
 def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
-    """Casts to the wire dtype; finite values saturate at its largest number, and infinities stay infinite.
+    """Casts to the wire dtype; finite values saturate at its largest number, and infinities stay
+    infinite.
 
     Example:
         >>> to_wire(tf.constant([1.0, 1e5, float("inf")]), tf.float16).numpy().tolist()
@@ -89,24 +124,39 @@ def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     """
     if dtype == values.dtype:
         return values
-    return tf.cast(tf.where(tf.math.is_finite(values), tf.clip_by_value(values, dtype.min, dtype.max), values), dtype)
+    return tf.cast(
+        tf.where(tf.math.is_finite(values), tf.clip_by_value(values, dtype.min, dtype.max), values),
+        dtype,
+    )
 
 
 def join(selected: list[tuple[tf.Tensor, tf.Tensor]], lengths: list[int]) -> tf.Tensor:
-    """Packs the int32 indices and the values of several arrays into one message: a row of bytes per element, value first."""
+    """Packs the int32 indices and the values of several arrays into one message: a row of bytes per
+    element, value first.
+    """
     starts = _starts(lengths)
     values = tf.concat([values for _, values in selected], 0)
-    indices = tf.concat([indices + start for (indices, _), start in zip(selected, starts, strict=False)], 0)
+    indices = tf.concat(
+        [indices + start for (indices, _), start in zip(selected, starts, strict=False)], 0
+    )
     return tf.concat([tf.bitcast(values, tf.uint8), tf.bitcast(indices, tf.uint8)], 1)
 
 
-def split(message: tf.Tensor, dtype: tf.DType, lengths: list[int]) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """Unpacks one or several concatenated messages of `join` into the indices and float32 values of each array."""
+def split(
+    message: tf.Tensor, dtype: tf.DType, lengths: list[int]
+) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    """Unpacks one or several concatenated messages of `join` into the indices and float32 values of
+    each array.
+    """
     values = tf.cast(tf.bitcast(message[:, : dtype.size], dtype), tf.float32)
     indices = tf.bitcast(message[:, dtype.size :], tf.int32)
     starts = _starts(lengths)
     array = tf.searchsorted(starts, indices, side="right") - 1
-    parts = zip(tf.dynamic_partition(indices, array, len(lengths)), tf.dynamic_partition(values, array, len(lengths)), strict=True)
+    parts = zip(
+        tf.dynamic_partition(indices, array, len(lengths)),
+        tf.dynamic_partition(values, array, len(lengths)),
+        strict=True,
+    )
     return [(part - start, value) for (part, value), start in zip(parts, starts, strict=False)]
 
 
@@ -118,11 +168,16 @@ def _range(limit: int | tf.Tensor) -> tf.Tensor:
 def _starts(lengths: list[int]) -> np.ndarray:
     starts = np.cumsum([0, *lengths], dtype=np.int64)
     if starts[-1] > np.iinfo(np.int32).max:
-        raise UnsupportedError("Indices are int32, so at most 2^31 elements can be sent sparsely.", elements=int(starts[-1]))
+        raise UnsupportedError(
+            "Indices are int32, so at most 2^31 elements can be sent sparsely.",
+            elements=int(starts[-1]),
+        )
     return starts[:-1].astype(np.int32)
 
 
-def _threshold(magnitude: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor) -> tf.Tensor:
+def _threshold(
+    magnitude: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor
+) -> tf.Tensor:
     length = int(magnitude.shape[0])
     count, stride = sample_of(length, sparsity)
     reach = stride * (count - 1) + 1
@@ -136,13 +191,16 @@ def _threshold(magnitude: tf.Tensor, density: tf.Tensor, sparsity: float, offset
 def sample_of(length: int, sparsity: float) -> tuple[int, int]:
     """The size and stride of the sample from which the threshold is estimated.
 
-    It is 1% of the elements, but large enough that 40 of them are selected, which meets the target density to about a sixth.
+    It is 1% of the elements, but large enough that 40 of them are selected, which meets the target
+    density to about a sixth.
 
     Example:
         >>> sample_of(10**6, 0.999), sample_of(10**6, 0.75), sample_of(1000, 0.999)
         ((40000, 25), (10000, 99), (1000, 1))
     """
-    count = min(length, max(math.ceil(length / 100), math.ceil(_MIN_SELECTED_IN_SAMPLE / (1 - sparsity))))
+    count = min(
+        length, max(math.ceil(length / 100), math.ceil(_MIN_SELECTED_IN_SAMPLE / (1 - sparsity)))
+    )
     stride = max(1, length // count)
     # An even stride would always hit the same channels.
     return count, max(1, stride - 1 + stride % 2)

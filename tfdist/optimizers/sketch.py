@@ -9,16 +9,27 @@ _BUCKETS = 127  # a prime, so that a column of a matrix spreads over the buckets
 
 
 def count_sketch(x: tf.Tensor) -> tf.Tensor:
-    """127 sums of elements with random signs. It is linear, and its norm is that of `x` with a standard error of 6 to 12 %.
+    """127 sums of elements with random signs.
 
-    A sign is the product of two from small tables, so none is stored or drawn for each element. Any two are still independent,
-    which makes the squared norm unbiased.
+    It is linear, and its norm is that of `x` with a standard error of 6 to 12 %.
+
+    A sign is the product of two from small tables, so none is stored or drawn for each element. Any
+    two are still independent, which makes the squared norm unbiased.
     """
     length = x.shape.num_elements()
     side = math.ceil(math.sqrt(length / _BUCKETS))
     # The legacy generator gives the same numbers with every version of NumPy, and so on all ranks.
-    inner, outer = np.random.RandomState(0).choice(np.array([-1, 1], np.float32), (2, side, _BUCKETS))
+    inner, outer = np.random.RandomState(0).choice(
+        np.array([-1, 1], np.float32), (2, side, _BUCKETS)
+    )
     flat, whole = tf.reshape(tf.cast(x, tf.float32), [-1]), (length - 1) // inner.size * inner.size
-    last = tf.concat([flat[whole:], tf.zeros([whole + inner.size - length])], 0)  # padding all of it would copy it
-    sums = tf.concat([tf.reduce_sum(tf.reshape(part, [-1, *inner.shape]) * inner, 1) for part in (flat[:whole], last)], 0)
+    # Padding all of it would copy it.
+    last = tf.concat([flat[whole:], tf.zeros([whole + inner.size - length])], 0)
+    sums = tf.concat(
+        [
+            tf.reduce_sum(tf.reshape(part, [-1, *inner.shape]) * inner, 1)
+            for part in (flat[:whole], last)
+        ],
+        0,
+    )
     return tf.reduce_sum(sums * outer[: sums.shape[0]], 0)

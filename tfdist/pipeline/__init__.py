@@ -1,4 +1,6 @@
-"""Pipeline parallelism: a model is partitioned into stages, which work on several minibatches at once."""
+"""Pipeline parallelism: a model is partitioned into stages, which work on several minibatches at
+once.
+"""
 
 import importlib
 from typing import TYPE_CHECKING
@@ -6,7 +8,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tfdist.pipeline.pipeline_model import PipelineModel as PipelineModel
 else:
-    # Imported when first used: it subclasses Keras, which the schedules and a strategy must not import yet.
+    # Imported when first used: it subclasses Keras, which the schedules and a strategy must not
+    # import yet.
     __all__ = ["PipelineModel"]
 
     def __getattr__(name: str) -> object:

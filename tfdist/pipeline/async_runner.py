@@ -33,12 +33,23 @@ Rounds = tuple[tuple[Pass, ...], ...]
 
 
 class AsyncRunner:
-    """Runs "spectrain", "stale" and "stash": a stage updates after a batch's last backward pass, while later ones are in flight."""
+    """Runs "spectrain", "stale" and "stash": a stage updates after a batch's last backward pass,
+    while later ones are in flight.
+    """
 
-    def __init__(self, stages: Stages, optimizer: keras.optimizers.Optimizer, microbatches: int, schedule: str) -> None:
+    def __init__(
+        self,
+        stages: Stages,
+        optimizer: keras.optimizers.Optimizer,
+        microbatches: int,
+        schedule: str,
+    ) -> None:
         self._stages, self._counters, self._count = stages, Counters(optimizer), microbatches
         self._optimizer = optimizer
-        self._is_stash, self._accumulates = schedule == "stash", microbatches > 1 or self._counters.accumulates
+        self._is_stash, self._accumulates = (
+            schedule == "stash",
+            microbatches > 1 or self._counters.accumulates,
+        )
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
         self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
         self._compiled: dict[Rounds, Callable[..., State]] = {}
@@ -77,32 +88,63 @@ class AsyncRunner:
         versions = {
             (k, batches_applied(len(self._stages), self._count, k, number)): entry["weights"]
             for k, entries in enumerate(self._in_flight.state["saved"] if self._is_stash else ())
-            for number, entry in enumerate(entries, self._number * self._count - k // 2 - len(entries))
+            for number, entry in enumerate(
+                entries, self._number * self._count - k // 2 - len(entries)
+            )
         }
-        return sum(weight.dtype.size * weight.shape.num_elements() for weights in versions.values() for weight in weights)
+        return sum(
+            weight.dtype.size * weight.shape.num_elements()
+            for weights in versions.values()
+            for weight in weights
+        )
 
     def _advance(self, batches: list[Batch]) -> None:
         if self._number == 0:
             self._start = self._counters.read()
-        passes = step_passes(len(self._stages), self._count, self.minibatches_under_way, len(batches))
+        passes = step_passes(
+            len(self._stages), self._count, self.minibatches_under_way, len(batches)
+        )
         if self._stages.neighbors is not None:
-            first_own = [each.direction for active in passes for each in active if each.stage == self._stages.own.start]
+            first_own = [
+                each.direction
+                for active in passes
+                for each in active
+                if each.stage == self._stages.own.start
+            ]
             self._stages.neighbors.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
-        if passes not in self._compiled:  # one function for filling the pipeline, one for the steady state, and so on
-            # TensorFlow counts retraces by function, and warns; each partial counts as a function of its own.
+        # One function for filling the pipeline, one for the steady state, and so on.
+        if passes not in self._compiled:
+            # TensorFlow counts retraces by function, and warns; each partial counts as a function
+            # of its own.
             step = functools.partial(self._run, passes)
             self._compiled[passes] = tf.function(step, reduce_retracing=True, autograph=False)
-        self._in_flight.advance(self._compiled[passes], batches, self._start, tf.constant(self._number, tf.int64))
+        self._in_flight.advance(
+            self._compiled[passes], batches, self._start, tf.constant(self._number, tf.int64)
+        )
         self._number += len(batches)
 
-    def _run(self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor) -> State:
+    def _run(
+        self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor
+    ) -> State:
         return self._stages.run(lambda: self._rounds(passes, state, batches, start, first))
 
-    def _rounds(self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor) -> State:
-        """Traces several rounds, so that a stage may start the next while others are still in this one."""
+    def _rounds(
+        self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor
+    ) -> State:
+        """Traces several rounds, so that a stage may start the next while others are still in this
+        one.
+        """
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
-        stages, running, shards = self._stages, Passes(self._stages, state), self._stages.shard(batches) if batches else []
-        own, last, updates_of = stages.own, len(stages) - 1, functools.cache(functools.partial(self._updates, start, first))
+        stages, running, shards = (
+            self._stages,
+            Passes(self._stages, state),
+            self._stages.shard(batches) if batches else [],
+        )
+        own, last, updates_of = (
+            stages.own,
+            len(stages) - 1,
+            functools.cache(functools.partial(self._updates, start, first)),
+        )
 
         @functools.cache
         def weights_of(k: int, applied: int, horizon: int) -> list[tf.Tensor]:
@@ -112,7 +154,8 @@ class AsyncRunner:
             with stages.device(k):
                 return predict_weights(stages.read(k), updates_of(self._update, k, applied), steps)
 
-        # A sync policy weights a gradient by the samples of its batch, which may have entered in an earlier step.
+        # A sync policy weights a gradient by the samples of its batch, which may have entered in an
+        # earlier step.
         runner, (earlier,) = runner_of(tf.distribute.get_strategy()), state["samples"]
         local_step = runner.context.step if runner.group.is_isolated else None
         samples = [*earlier, *(count_samples(batch) for batch, _ in shards)] if local_step else []
@@ -120,11 +163,19 @@ class AsyncRunner:
         for number, active in enumerate(passes):
             if shards:
                 batch, share = shards[number // self._count]
-                batch, part = shard_of(batch, number % self._count, self._count) if self._count > 1 else (batch, 1.0)
+                batch, part = (
+                    shard_of(batch, number % self._count, self._count)
+                    if self._count > 1
+                    else (batch, 1.0)
+                )
                 running.enter(batch, share, part)
             for each in (each for each in active if each.stage in own):
                 k, is_forward = each.stage, each.direction == FORWARD
-                weights = weights_of(k, each.applied, self._horizon(each)) if is_forward or not self._is_stash else []
+                weights = (
+                    weights_of(k, each.applied, self._horizon(each))
+                    if is_forward or not self._is_stash
+                    else []
+                )
                 if is_forward:
                     running.forward(k, weights, weights if self._is_stash else ())
                     continue
@@ -133,11 +184,17 @@ class AsyncRunner:
                     if local_step:
                         local_step.samples = samples[len(earlier) + each.batch]
                     with stages.device(k):
-                        running.update([k], functools.partial(self._counters.set, start, first + each.batch))
-            if last not in own and any(each.stage == last and each.direction == FORWARD for each in active):
-                with running.after_last(own.start):  # once for each loss, which may all-reduce its divisor
+                        running.update(
+                            [k], functools.partial(self._counters.set, start, first + each.batch)
+                        )
+            if last not in own and any(
+                each.stage == last and each.direction == FORWARD for each in active
+            ):
+                # Once for each loss, which may all-reduce its divisor.
+                with running.after_last(own.start):
                     stages.update_metrics_empty()
-        if self._accumulates or runner.sync.has_local_steps:  # callbacks and `start_step` need one answer on all ranks
+        # Callbacks and `start_step` need one answer on all ranks.
+        if self._accumulates or runner.sync.has_local_steps:
             self._counters.set(start, first + len(batches))
         stages.average_statistics()
         return state
@@ -148,12 +205,21 @@ class AsyncRunner:
             return 0
         if self._accumulates:  # to those that its gradient will update
             return each.batch - each.applied
-        return (self._staleness.forward if each.direction == FORWARD else self._staleness.backward)[each.stage]
+        return (self._staleness.forward if each.direction == FORWARD else self._staleness.backward)[
+            each.stage
+        ]
 
     def _updates(
-        self, start: tf.Tensor, first: tf.Tensor, update: Callable[[tf.Variable], tf.Tensor], k: int, applied: int
+        self,
+        start: tf.Tensor,
+        first: tf.Tensor,
+        update: Callable[[tf.Variable], tf.Tensor],
+        k: int,
+        applied: int,
     ) -> list[tf.Tensor]:
-        """The updates that stage k is about to repeat; if its optimizer state is sharded, they are all-gathered."""
+        """The updates that stage k is about to repeat; if its optimizer state is sharded, they are
+        all-gathered.
+        """
         updater = runner_of(tf.distribute.get_strategy()).updater
         self._counters.set(start, first + applied)  # Adam's bias correction reads the step count
         if Feature.SHARDING not in updater.features:
@@ -161,9 +227,12 @@ class AsyncRunner:
         with tf.init_scope():  # this may run before the first update is traced
             updater.release(self._optimizer)
         variables = {id(unwrap(variable)): variable for variable in self._stages.variables[k]}
-        # The step count orders this all-gather with those of updates in branches, which TensorFlow would run concurrently.
+        # The step count orders this all-gather with those of updates in branches, which TensorFlow
+        # would run concurrently.
         with tf.control_dependencies([step_number(self._optimizer)]):
-            updates = updater.from_owners(list(map(unwrap, variables.values())), lambda each: update(variables[id(each)]))
+            updates = updater.from_owners(
+                list(map(unwrap, variables.values())), lambda each: update(variables[id(each)])
+            )
         with tf.control_dependencies(updates):
             self._counters.set(start, first + applied)
         return updates

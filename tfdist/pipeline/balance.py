@@ -21,27 +21,37 @@ from tfdist.pipeline.partition import partition
 
 _log = logging.getLogger(__name__)
 _BATCH, _REPEATS = 32, 5
-# The batch sizes and lengths to try for unknown dimensions: position embeddings limit a length, and convolutions need some.
+# The batch sizes and lengths to try for unknown dimensions: position embeddings limit a length, and
+# convolutions need some.
 _GUESSES = ((2, 64), (8, 16), (32, 4), (1, 256))
 
 
 def cuts_nested_models(model: keras.Model, balance: str | Sequence[int]) -> bool:
-    """Whether the layers of nested models count one by one: always, except in a list that adds up to the top-level layers."""
+    """Whether the layers of nested models count one by one: always, except in a list that adds up
+    to the top-level layers.
+    """
     return isinstance(balance, str) or sum(balance) != len(graph_of(model).calls)
 
 
 def stage_starts(
-    model: keras.Model, stages: int, balance: str | Sequence[int], may_tie: bool = False, must_train: bool = False
+    model: keras.Model,
+    stages: int,
+    balance: str | Sequence[int],
+    may_tie: bool = False,
+    must_train: bool = False,
 ) -> list[int]:
-    """The first layer of each stage, by "time", "parameters", or the number of layers of each stage.
+    """The first layer of each stage, by "time", "parameters", or the number of layers of each
+    stage.
 
-    `may_tie` lets stages share trainable weights; with `must_train` each gets some, if that is possible.
+    `may_tie` lets stages share trainable weights; with `must_train` each gets some, if that is
+    possible.
     """
     graph = graph_of(model, inline=cuts_nested_models(model, balance))
     if not isinstance(balance, str):
         if len(balance) != stages or sum(balance) != len(graph.calls) or min(balance) < 1:
             raise InvalidArgumentError(
-                "`balance` must give each stage 1 or more layers, and add up to the number of layers, top-level or nested.",
+                "`balance` must give each stage 1 or more layers, and add up to the number of "
+                "layers, top-level or nested.",
                 balance=list(balance),
                 stages=stages,
                 layers=len(graph_of(model).calls),
@@ -49,26 +59,57 @@ def stage_starts(
             )
         return [0, *itertools.accumulate(balance[:-1])]
     if balance not in ("time", "parameters"):
-        raise InvalidArgumentError('`balance` must be "time", "parameters" or a list.', balance=balance)
+        raise InvalidArgumentError(
+            '`balance` must be "time", "parameters" or a list.', balance=balance
+        )
     times_s = _guessed_times(graph) if balance == "time" and stages > 1 else []
     _log.debug("Seconds per layer: %s", np.round(times_s, 4))
-    return partition(times_s or [float(call.num_weights) for call in graph.calls], stages, _allowed(graph, may_tie, must_train))
+    return partition(
+        times_s or [float(call.num_weights) for call in graph.calls],
+        stages,
+        _allowed(graph, may_tie, must_train),
+    )
 
 
 def _allowed(graph: Graph, may_tie: bool, must_train: bool) -> Callable[[int, int], bool]:
     spans = set(inseparable(graph.calls, may_tie))
-    local = {edge: index for index, call in enumerate(graph.calls) for edge in call.outputs if not _can_cross(edge)}
-    spans |= {(local[edge], index) for index, call in enumerate(graph.calls) for edge in call.inputs if edge in local}
+    local = {
+        edge: index
+        for index, call in enumerate(graph.calls)
+        for edge in call.outputs
+        if not _can_cross(edge)
+    }
+    spans |= {
+        (local[edge], index)
+        for index, call in enumerate(graph.calls)
+        for edge in call.inputs
+        if edge in local
+    }
     inside = {index for first, last in spans for index in range(first + 1, last + 1)}
-    trained = [0, *itertools.accumulate(len(ids_of([call.layer], "trainable_weights")) for call in graph.calls)]
-    return lambda start, end: start not in inside and (not must_train or trained[end] > trained[start])
+    trained = [
+        0,
+        *itertools.accumulate(
+            len(ids_of([call.layer], "trainable_weights")) for call in graph.calls
+        ),
+    ]
+    return lambda start, end: (
+        start not in inside and (not must_train or trained[end] > trained[start])
+    )
 
 
 def _can_cross(edge: Edge) -> bool:
     tensor = edge.symbolic
     if hasattr(tensor, "type_spec"):  # Keras 2, where a size would lose its static value
-        return isinstance(tensor.type_spec, tf.TensorSpec) and bool(tensor.shape.rank) and tensor._inferred_value is None
-    return tensor is not None and not getattr(tensor, "sparse", False) and not getattr(tensor, "ragged", False)
+        return (
+            isinstance(tensor.type_spec, tf.TensorSpec)
+            and bool(tensor.shape.rank)
+            and tensor._inferred_value is None
+        )
+    return (
+        tensor is not None
+        and not getattr(tensor, "sparse", False)
+        and not getattr(tensor, "ragged", False)
+    )
 
 
 def _guessed_times(graph: Graph) -> list[float]:
@@ -78,20 +119,33 @@ def _guessed_times(graph: Graph) -> list[float]:
             return layer_times(graph, batch_size, length)
         except Exception as error:  # the user's layers may reject random inputs in any way
             reason = str(error)
-    _log.warning("The layers cannot be timed on random inputs, so stages are balanced by parameters: %s", reason)
+    _log.warning(
+        "The layers cannot be timed on random inputs, so stages are balanced by parameters: %s",
+        reason,
+    )
     return []
 
 
 def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list[float]:
-    """The seconds of a forward and a backward pass of each layer, with `length` for unknown dimensions of the inputs."""
-    tensors, times_s = {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs}, []
+    """The seconds of a forward and a backward pass of each layer, with `length` for unknown
+    dimensions of the inputs.
+    """
+    tensors, times_s = (
+        {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs},
+        [],
+    )
     last_use = {edge: index for index, call in enumerate(graph.calls) for edge in call.inputs}
     for index, call in enumerate(graph.calls):
-        part, has_loss = Graph([call], call.inputs, call.outputs), any(edge in graph.outputs for edge in call.outputs)
+        part, has_loss = (
+            Graph([call], call.inputs, call.outputs),
+            any(edge in graph.outputs for edge in call.outputs),
+        )
         time_s, outputs = _time(part, [tensors[edge] for edge in call.inputs], has_loss=has_loss)
         times_s.append(time_s)
         tensors.update(zip(call.outputs, outputs, strict=True))
-        tensors = {edge: tensor for edge, tensor in tensors.items() if last_use.get(edge, 0) > index}
+        tensors = {
+            edge: tensor for edge, tensor in tensors.items() if last_use.get(edge, 0) > index
+        }
     return times_s
 
 
@@ -100,24 +154,39 @@ def time_passes(graph: Graph, batch_size: int) -> float:
     return _time(graph, [_sample(edge.symbolic, batch_size, 0) for edge in graph.inputs])[0]
 
 
-def _time(graph: Graph, given: list[tf.Tensor], *, has_loss: bool = True) -> tuple[float, list[tf.Tensor]]:
+def _time(
+    graph: Graph, given: list[tf.Tensor], *, has_loss: bool = True
+) -> tuple[float, list[tf.Tensor]]:
     part = LayerGroup(graph)
-    weights, state = ([first_copy(unwrap(each)) for each in found] for found in (part.trainable_variables, state_of(part)))
+    weights, state = (
+        [first_copy(unwrap(each)) for each in found]
+        for found in (part.trainable_variables, state_of(part))
+    )
 
     @tf.function
     def step(inputs: list[tf.Tensor], masks: list[tf.Tensor | None]) -> tuple[list[tf.Tensor], ...]:
         with tf.GradientTape() as tape:
             tape.watch(_floats(inputs))
             outputs = part(_with_masks(inputs, masks), training=True)
-            # The loss is not known before `compile`. A softmax stands in for it: over a vocabulary, it costs as much as a layer.
-            ends = [tf.nn.log_softmax(each) if has_loss and each.shape.rank else each for each in _floats(outputs)]
+            # The loss is not known before `compile`. A softmax stands in for it: over a vocabulary,
+            # it costs as much as a layer.
+            ends = [
+                tf.nn.log_softmax(each) if has_loss and each.shape.rank else each
+                for each in _floats(outputs)
+            ]
         gradients = tape.gradient(ends, [*_floats(inputs), *weights]) if ends else []
-        return outputs, list(map(mask_of, outputs)), [tf.convert_to_tensor(each) for each in gradients if each is not None]
+        return (
+            outputs,
+            list(map(mask_of, outputs)),
+            [tf.convert_to_tensor(each) for each in gradients if each is not None],
+        )
 
     before, masks = [variable.numpy() for variable in state], list(map(mask_of, given))
     try:
         outputs = _with_masks(*step(given, masks)[:2])  # this call traces
-        return statistics.median(timeit.repeat(lambda: step(given, masks), number=1, repeat=_REPEATS)), outputs
+        return statistics.median(
+            timeit.repeat(lambda: step(given, masks), number=1, repeat=_REPEATS)
+        ), outputs
     finally:
         for variable, value in zip(state, before, strict=True):
             variable.assign(value)
@@ -137,7 +206,15 @@ def _with_masks(tensors: list[tf.Tensor], masks: list[tf.Tensor | None]) -> list
 def _sample(tensor: keras.KerasTensor, batch_size: int, length: int) -> tf.Tensor:
     if not length and None in tuple(tensor.shape)[1:]:
         raise UnsupportedError(
-            "Cannot time layers of unknown shapes: specify static shapes for the model's inputs.", shape=tuple(tensor.shape)
+            "Cannot time layers of unknown shapes: specify static shapes for the model's inputs.",
+            shape=tuple(tensor.shape),
         )
-    shape, dtype = (batch_size, *(length if size is None else size for size in tensor.shape[1:])), tf.as_dtype(tensor.dtype)
-    return tf.fill(shape, "a") if dtype == tf.string else tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)
+    shape, dtype = (
+        (batch_size, *(length if size is None else size for size in tensor.shape[1:])),
+        tf.as_dtype(tensor.dtype),
+    )
+    return (
+        tf.fill(shape, "a")
+        if dtype == tf.string
+        else tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)
+    )

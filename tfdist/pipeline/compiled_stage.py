@@ -21,40 +21,63 @@ RunPass: TypeAlias = Callable[[Callable[[], list[tf.Tensor]]], list[tf.Tensor]]
 
 
 class CompiledStage:
-    """Runs a part of a model forward and, at any later time, backward, with weights that are arguments.
+    """Runs a part of a model forward and, at any later time, backward, with weights that are
+    arguments.
 
     ```
     forward(x, W)           -> y, saved           activations and dropout masks, not the weights
     backward(dy, saved, W) -> dx, dW           W may differ from that of the forward pass
     ```
 
-    Both are pruned from one traced graph, so that nothing is computed twice. With `recompute`, only the inputs and the results of
-    random and stateful operations are saved, and the rest is recomputed.
+    Both are pruned from one traced graph, so that nothing is computed twice. With `recompute`, only
+    the inputs and the results of random and stateful operations are saved, and the rest is
+    recomputed.
     """
 
-    def __init__(self, cut: Cut, stage: int, device: str, recompute: bool, run: RunPass, factors: Factors | None) -> None:
+    def __init__(
+        self,
+        cut: Cut,
+        stage: int,
+        device: str,
+        recompute: bool,
+        run: RunPass,
+        factors: Factors | None,
+    ) -> None:
         self._run, self._factors, self.calls = run, factors, LayerCalls()
         self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
-        others = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables if not is_sharded(variable)]
+        others = [
+            first_copy(unwrap(variable))
+            for variable in model.non_trainable_variables
+            if not is_sharded(variable)
+        ]
         self.statistics = [variable for variable in others if variable.dtype.is_floating]
         self._model, self._wants_input_gradients, self._recompute = model, stage > 0, recompute
-        self._input_specs, self._output_specs = ([cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives))
+        self._input_specs, self._output_specs = (
+            [cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives)
+        )
         self._trace()
 
     def forward(
         self, inputs: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
     ) -> tuple[list[tf.Tensor], tf.Tensor, list[tf.Tensor]]:
-        """Returns the outputs, the sum of the layers' losses, such as regularization, and the tensors saved for `backward`."""
+        """Returns the outputs, the sum of the layers' losses, such as regularization, and the
+        tensors saved for `backward`.
+        """
         with tf.device(self.device):
             found = list(self._forward(*inputs, *weights))
         ends = len(self._output_specs)
         return found[:ends], found[ends], found[ends + 1 : ends + 1 + self._num_saved]
 
     def backward(
-        self, gradients: Sequence[tf.Tensor], saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor], share: tf.Tensor
+        self,
+        gradients: Sequence[tf.Tensor],
+        saved: Sequence[tf.Tensor],
+        weights: Sequence[tf.Tensor],
+        share: tf.Tensor,
     ) -> tuple[list[tf.Tensor], list[tf.Tensor], LayerCalls]:
-        """The gradients of the inputs and of the variables, None for those that have none, and what K-FAC needs.
+        """The gradients of the inputs and of the variables, None for those that have none, and what
+        K-FAC needs.
 
         `gradients` leaves out integer outputs; `share` is the weight of the layers' losses.
         """
@@ -70,21 +93,31 @@ class CompiledStage:
         gradients = [spec for spec in self._output_specs if spec.dtype.is_floating]
         specs = [*self._input_specs, *weights, *gradients, tf.TensorSpec([], tf.float32)]
         notes: dict[str, Any] = {}
-        graph = tf.compat.v1.wrap_function(lambda *given: self._forward_and_backward(notes, *given), specs)
+        graph = tf.compat.v1.wrap_function(
+            lambda *given: self._forward_and_backward(notes, *given), specs
+        )
         self._check_uses(graph)
         tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
         operations = graph.graph.get_operations()
         forward, backward = operations[: notes["operations"]], operations[notes["operations"] :]
-        input_names, forward_names = {tensor.name for tensor in inputs}, {operation.name for operation in forward}
+        input_names, forward_names = (
+            {tensor.name for tensor in inputs},
+            {operation.name for operation in forward},
+        )
 
         def is_saved(tensor: tf.Tensor) -> bool:
             if self._recompute:  # only what cannot be recomputed
                 return tensor.name in input_names or tensor.op.op_def.is_stateful
             return tensor.op.name in forward_names and tensor.op.type != "Const"
 
-        if self.calls:  # the unused zeros that `tf.custom_gradient` leaves would have each layer's output saved
-            backward = [op for op in backward if op.type != "ZerosLike" or op.inputs[0].op.type != "IdentityN"]
+        # The unused zeros that `tf.custom_gradient` leaves would have each layer's output saved.
+        if self.calls:
+            backward = [
+                op
+                for op in backward
+                if op.type != "ZerosLike" or op.inputs[0].op.type != "IdentityN"
+            ]
         saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
         self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
@@ -98,7 +131,9 @@ class CompiledStage:
         inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
             if self._factors is None:  # K-FAC would count the dummy
-                outputs, losses = with_dummy_sample(self._model, inputs, lambda padded: self._call(padded, weights))
+                outputs, losses = with_dummy_sample(
+                    self._model, inputs, lambda padded: self._call(padded, weights)
+                )
             else:
                 outputs, losses = self._call(inputs, weights)
             loss = tf.add_n([tf.cast(each, tf.float32) for each in losses] or [tf.zeros([])])
@@ -114,18 +149,28 @@ class CompiledStage:
         else:
             made[:0] = [None] * len(inputs)
         for index, variable in enumerate(self.variables, len(inputs)):
-            if not variable.trainable:  # Keras may list it as trainable, but a tape does not watch it
+            # Keras may list it as trainable, but a tape does not watch it.
+            if not variable.trainable:
                 made[index] = None
         if self._factors is not None:
             pairs = zip(self._model.trainable_variables, made[len(inputs) :], strict=True)
-            calls = self._factors.take_calls([variable for variable, gradient in pairs if gradient is not None])
-            with tf.device(self.device):  # as operations of the backward pass, whose inputs are saved or recomputed
-                self.calls = tf.nest.map_structure(lambda each: tf.identity(tf.convert_to_tensor(each)), calls)
+            calls = self._factors.take_calls(
+                [variable for variable, gradient in pairs if gradient is not None]
+            )
+            # As operations of the backward pass, whose inputs are saved or recomputed.
+            with tf.device(self.device):
+                self.calls = tf.nest.map_structure(
+                    lambda each: tf.identity(tf.convert_to_tensor(each)), calls
+                )
         notes |= {"outputs": outputs, "loss": loss, "made": made}
         return outputs
 
-    def _call(self, inputs: list[tf.Tensor], weights: list[tf.Tensor]) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """The outputs and the losses of the layers; masks are among inputs and outputs as tensors of their own."""
+    def _call(
+        self, inputs: list[tf.Tensor], weights: list[tf.Tensor]
+    ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
+        """The outputs and the losses of the layers; masks are among inputs and outputs as tensors
+        of their own.
+        """
         part, tensors = self._part, dict(zip(self._part.takes, inputs, strict=True))
         for tensor, mask in part.masks_used.items():
             attach_mask(tensors[tensor], tensors[mask])
@@ -136,31 +181,48 @@ class CompiledStage:
     def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}
         for variable, local in zip(self._model.trainable_variables, self.variables, strict=True):
-            handle = captured.get(id(local._handle if is_sharded(variable) else local.handle))  # `handle` would gather it
+            # `handle` would gather it.
+            handle = captured.get(id(local._handle if is_sharded(variable) else local.handle))
             if handle is not None and handle.consumers():
                 raise UnsupportedError(
-                    "A layer of a pipeline must read its weights through its own attributes, since each pass substitutes them.",
+                    "A layer of a pipeline must read its weights through its own attributes, "
+                    "since each pass substitutes them.",
                     weight=variable_path(variable),
                     read_by=handle.consumers()[0].name,
                 )
 
 
-def _not_inlined(run: RunPass, part: Callable[..., list[tf.Tensor]]) -> Callable[..., list[tf.Tensor]]:
+def _not_inlined(
+    run: RunPass, part: Callable[..., list[tf.Tensor]]
+) -> Callable[..., list[tf.Tensor]]:
     """Wraps a function as one operation, which starts when all its inputs are ready.
 
-    Inlined, some of its operations could run before the weights are read that others need, and TensorFlow would lose the
-    dependency of the update on that read.
+    Inlined, some of its operations could run before the weights are read that others need, and
+    TensorFlow would lose the dependency of the update on that read.
     """
-    return tf.function(lambda *given: run(lambda: part(*given)), autograph=False, experimental_attributes={"_noinline": True})
+    return tf.function(
+        lambda *given: run(lambda: part(*given)),
+        autograph=False,
+        experimental_attributes={"_noinline": True},
+    )
 
 
-def _needed(operations: Sequence[tf.Operation], given: set[str], is_saved: Callable[[tf.Tensor], bool]) -> list[tf.Tensor]:
-    """The tensors that must be saved to run some operations, each once, without those that are given."""
+def _needed(
+    operations: Sequence[tf.Operation], given: set[str], is_saved: Callable[[tf.Tensor], bool]
+) -> list[tf.Tensor]:
+    """The tensors that must be saved to run some operations, each once, without those that are
+    given.
+    """
     found: dict[str, tf.Tensor] = {}
     waiting, seen = list(operations), set(operations)
     while waiting:
         for tensor in waiting.pop().inputs:
-            if tensor.name in given or tensor.name in found or tensor.dtype == tf.resource or _is_weight(tensor, given):
+            if (
+                tensor.name in given
+                or tensor.name in found
+                or tensor.dtype == tf.resource
+                or _is_weight(tensor, given)
+            ):
                 continue
             if is_saved(tensor):
                 found[tensor.name] = tensor
@@ -171,8 +233,16 @@ def _needed(operations: Sequence[tf.Operation], given: set[str], is_saved: Calla
 
 
 def _is_weight(tensor: tf.Tensor, given: set[str]) -> bool:
-    return tensor.op.type in _VIEWS and (tensor.op.inputs[0].name in given or _is_weight(tensor.op.inputs[0], given))
+    return tensor.op.type in _VIEWS and (
+        tensor.op.inputs[0].name in given or _is_weight(tensor.op.inputs[0], given)
+    )
 
 
-def _split(tensors: Sequence[tf.Tensor], first: int, second: int) -> tuple[list[tf.Tensor], list[tf.Tensor], list[tf.Tensor]]:
-    return list(tensors[:first]), list(tensors[first : first + second]), list(tensors[first + second :])
+def _split(
+    tensors: Sequence[tf.Tensor], first: int, second: int
+) -> tuple[list[tf.Tensor], list[tf.Tensor], list[tf.Tensor]]:
+    return (
+        list(tensors[:first]),
+        list(tensors[first : first + second]),
+        list(tensors[first + second :]),
+    )

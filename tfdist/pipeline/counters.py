@@ -1,4 +1,6 @@
-"""The counters of an optimizer that the stages of an asynchronous pipeline use in turn, each at another batch."""
+"""The counters of an optimizer that the stages of an asynchronous pipeline use in turn, each at
+another batch.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +14,22 @@ from tfdist.pipeline.layers.keras_versions import step_number
 
 
 class Counters:
-    """Computes the step count and the number of accumulated batches from a `start`, at which all stages agree."""
+    """Computes the step count and the number of accumulated batches from a `start`, at which all
+    stages agree.
+    """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
-        self._optimizer, self._wrapper, self.accumulates = optimizer, accumulating(optimizer), accumulates(optimizer)
+        self._optimizer, self._wrapper, self.accumulates = (
+            optimizer,
+            accumulating(optimizer),
+            accumulates(optimizer),
+        )
 
     def read(self) -> tf.Tensor:
         """The start: the step count, the accumulated batches, and the batches of an update."""
-        return tf.constant([int(step_number(self._optimizer)), *batches_of_update(self._optimizer)], tf.int64)
+        return tf.constant(
+            [int(step_number(self._optimizer)), *batches_of_update(self._optimizer)], tf.int64
+        )
 
     def set(self, start: tf.Tensor, batches: tf.Tensor) -> None:
         """Sets the counters to what they are after some batches."""
@@ -31,9 +41,15 @@ class Counters:
         _assign(count_variable(self._optimizer), count + position // steps)
         _assign(unwrap(self._wrapper._batch), tf.where(batches > 0, position % steps, waiting))
 
-    def updates_within(self, start: tf.Tensor, batches: tf.Tensor, following: int) -> int | tf.Tensor:
+    def updates_within(
+        self, start: tf.Tensor, batches: tf.Tensor, following: int
+    ) -> int | tf.Tensor:
         """How many of the batches that follow some others end with an update."""
-        return (_position(start, batches) % start[2] + following) // start[2] if self.accumulates else following
+        return (
+            (_position(start, batches) % start[2] + following) // start[2]
+            if self.accumulates
+            else following
+        )
 
 
 def _position(start: tf.Tensor, batches: tf.Tensor) -> tf.Tensor:

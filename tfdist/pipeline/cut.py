@@ -18,7 +18,11 @@ from tfdist.pipeline.layers.tracing import spec_of, trace
 
 
 class Part(NamedTuple):
-    """One stage. Tensors are identified by index: the model's inputs first, then each layer's outputs in order, then masks."""
+    """One stage.
+
+    Tensors are identified by index: the model's inputs first, then each layer's outputs in order,
+    then masks.
+    """
 
     model: LayerGroup
     uses: list[int]  # the inputs of `model`
@@ -52,27 +56,40 @@ class Cut(NamedTuple):
         return [*self.parts[stage].carries, *self.parts[stage].gives]
 
 
-def cut(model: keras.Model, starts: Sequence[int], *, inline: bool = False, may_tie: bool = False) -> Cut:
-    """Cuts a model into stages that share its layers; `starts` has each stage's first index in the calls of `graph_of`."""
+def cut(
+    model: keras.Model, starts: Sequence[int], *, inline: bool = False, may_tie: bool = False
+) -> Cut:
+    """Cuts a model into stages that share its layers; `starts` has each stage's first index in the
+    calls of `graph_of`.
+    """
     calls, inputs, outputs = graph_of(model, inline=inline)
     stage_of = [bisect.bisect_right(starts, index) - 1 for index in range(len(calls))]
     _check(calls, stage_of, may_tie)
     tensors = [*inputs, *(tensor for call in calls for tensor in call.outputs)]
     number = {id(tensor): index for index, tensor in enumerate(tensors)}
     # An input is made before the first stage, and an output is used after the last one.
-    made_in = [-1] * len(inputs) + [stage for call, stage in zip(calls, stage_of, strict=True) for _ in call.outputs]
+    made_in = [-1] * len(inputs) + [
+        stage for call, stage in zip(calls, stage_of, strict=True) for _ in call.outputs
+    ]
     used_in: list[set[int]] = [set() for _ in tensors]
-    for taken, stage in zip([*(call.inputs for call in calls), outputs], [*stage_of, len(starts)], strict=True):
+    for taken, stage in zip(
+        [*(call.inputs for call in calls), outputs], [*stage_of, len(starts)], strict=True
+    ):
         for tensor in taken:
             used_in[number[id(tensor)]].add(stage)
     parts: list[Part] = []
     for stage in range(len(starts)):
         later = [index for index, used in enumerate(used_in) if max(used, default=-1) > stage]
-        uses = [index for index, used in enumerate(used_in) if stage in used and made_in[index] < stage]
+        uses = [
+            index for index, used in enumerate(used_in) if stage in used and made_in[index] < stage
+        ]
         makes = [index for index in later if made_in[index] == stage]
         carries = [index for index in later if made_in[index] < stage]
         own = [call for call, each in zip(calls, stage_of, strict=True) if each == stage]
-        part = LayerGroup(Graph(own, [tensors[i] for i in uses], [tensors[i] for i in makes]), [each.model for each in parts])
+        part = LayerGroup(
+            Graph(own, [tensors[i] for i in uses], [tensors[i] for i in makes]),
+            [each.model for each in parts],
+        )
         parts.append(Part(part, uses, makes, carries, {}, {}))
     first, last = ([number[id(tensor)] for tensor in ends] for ends in (inputs, outputs))
     found = Cut(parts, first, last, {i: spec_of(tensors[i].symbolic) for i in first}, {})
@@ -83,10 +100,12 @@ def cut(model: keras.Model, starts: Sequence[int], *, inline: bool = False, may_
 def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
     """Adds the specs and masks of what crosses stages, by tracing a forward pass.
 
-    The symbolic graph does not tell: KerasHub's layers attach masks only inside `call`, and a dtype policy may have changed.
+    The symbolic graph does not tell: KerasHub's layers attach masks only inside `call`, and a dtype
+    policy may have changed.
     """
     tensors: dict[int, tf.Tensor] = {}
-    origins: dict[int, tuple[Part, int, tf.Tensor]] = {}  # by the mask's id; holding the mask keeps that unique
+    # By the mask's id; holding the mask keeps that unique.
+    origins: dict[int, tuple[Part, int, tf.Tensor]] = {}
     numbers: dict[int, int] = {}
 
     def masks_of(used: list[int]) -> Iterator[tuple[int, int]]:
@@ -101,7 +120,10 @@ def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
         tensors.update(zip(found.inputs, given, strict=True))
         for part in found.parts:
             part.masks_used.update(masks_of(part.uses))
-            weights = [first_copy(unwrap(variable)).read_value() for variable in part.model.trainable_variables]
+            weights = [
+                first_copy(unwrap(variable)).read_value()
+                for variable in part.model.trainable_variables
+            ]
             outputs, _ = call_with_weights(part.model, [tensors[i] for i in part.uses], weights)
             for i, output in zip(part.makes, outputs, strict=True):
                 declared = spec_of(edges[i].symbolic).shape
@@ -115,22 +137,35 @@ def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
 
     trace(forward, [edges[i].symbolic for i in found.inputs])
     for stage, part in enumerate(found.parts):
-        needed = {*found.output_masks.values(), *(mask for later in found.parts[stage + 1 :] for mask in later.masks_used.values())}
-        part.carries.extend(mask for earlier in found.parts[:stage] for mask in earlier.masks_made if mask in needed)
+        needed = {
+            *found.output_masks.values(),
+            *(mask for later in found.parts[stage + 1 :] for mask in later.masks_used.values()),
+        }
+        part.carries.extend(
+            mask for earlier in found.parts[:stage] for mask in earlier.masks_made if mask in needed
+        )
 
 
 def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:
     if not isinstance(tensor, tf.Tensor) or tensor.shape.rank is None:
-        message = "Only dense tensors of known rank can cross stages: pass `balance` as a list that keeps this one in a stage."
+        message = (
+            "Only dense tensors of known rank can cross stages: pass `balance` as a list that "
+            "keeps this one in a stage."
+        )
         raise UnsupportedError(message, tensor=str(tensor))
     return spec_of(tensor)
 
 
 def inseparable(calls: Sequence[LayerCall], may_tie: bool) -> Iterator[tuple[int, int]]:
-    """The pairs of calls that must be in one stage: they share state or, unless stages `may_tie` them, trainable weights."""
+    """The pairs of calls that must be in one stage: they share state or, unless stages `may_tie`
+    them, trainable weights.
+    """
     first: dict[int, int] = {}
     for index, call in enumerate(calls):
-        for variable in (*map(id, state_of(call.layer)), *(() if may_tie else ids_of([call.layer], "trainable_weights"))):
+        for variable in (
+            *map(id, state_of(call.layer)),
+            *(() if may_tie else ids_of([call.layer], "trainable_weights")),
+        ):
             if first.setdefault(variable, index) != index:
                 yield first[variable], index
 
@@ -139,17 +174,23 @@ def _check(calls: Sequence[LayerCall], stage_of: Sequence[int], may_tie: bool) -
     for first, later in inseparable(calls, may_tie):
         if stage_of[first] != stage_of[later]:
             raise UnsupportedError(
-                'Stages can share trainable weights only if they update together, with schedule="gpipe" or "1f1b", and never '
-                "statistics or seeds. Change the schedule, or pass `balance` as a list that keeps both uses in one stage.",
+                "Stages can share trainable weights only if they update together, with "
+                'schedule="gpipe" or "1f1b", and never '
+                "statistics or seeds. Change the schedule, or pass `balance` as a list that "
+                "keeps both uses in one stage.",
                 layer=calls[later].layer.name,
                 stages=(stage_of[first], stage_of[later]),
             )
     for call in calls:
-        if type(call.layer).__name__ == "AddLoss":  # of Keras 2; it leads to no output, so no stage would run it
+        # Of Keras 2; it leads to no output, so no stage would run it.
+        if type(call.layer).__name__ == "AddLoss":
             raise UnsupportedError(
-                "A pipeline cannot run `model.add_loss`: call `self.add_loss` in a layer.", add_loss=call.layer.name
+                "A pipeline cannot run `model.add_loss`: call `self.add_loss` in a layer.",
+                add_loss=call.layer.name,
             )
         if getattr(call.layer, "stateful", False) and hasattr(call.layer, "reset_states"):
             raise UnsupportedError(
-                "Batches overlap in a pipeline, so no layer can be stateful.", layer=call.layer.name, stateful=True
+                "Batches overlap in a pipeline, so no layer can be stateful.",
+                layer=call.layer.name,
+                stateful=True,
             )

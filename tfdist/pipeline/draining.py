@@ -1,4 +1,6 @@
-"""Starts, drains and restores a `PipelineModel` within an epoch; what callbacks call does nothing with any other model."""
+"""Starts, drains and restores a `PipelineModel` within an epoch; what callbacks call does nothing
+with any other model.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,10 @@ def begin_steps(model: keras.Model, iterator: Iterator[object]) -> None:
 
 
 def drain(model: keras.Model) -> None:
-    """Finishes the batches in flight, so that all stages have trained on the same ones; all ranks must call it."""
+    """Finishes the batches in flight, so that all stages have trained on the same ones.
+
+    All ranks must call it.
+    """
     if _has_run(model) and model._hidden.iterator is not None:
         sync = runner_of(model.distribute_strategy).sync
         sync.is_draining = sync.steps > 0  # the batches of local steps stay local
@@ -32,7 +37,9 @@ def drain(model: keras.Model) -> None:
 
 
 def discard(model: keras.Model) -> None:
-    """Forgets the batches that an interrupted `fit` has left in flight, which `drain` would train on."""
+    """Forgets the batches that an interrupted `fit` has left in flight, which `drain` would train
+    on.
+    """
     if _has_run(model):
         model._hidden.iterator = None
         model._hidden.runner.begin()
@@ -40,11 +47,15 @@ def discard(model: keras.Model) -> None:
 
 @contextlib.contextmanager
 def restoring(model: keras.Model) -> Iterator[None]:
-    """The context in which all ranks restore a snapshot, which may or may not hold the stages of other ranks."""
+    """The context in which all ranks restore a snapshot, which may or may not hold the stages of
+    other ranks.
+    """
     drain(model)
     yield
     if _has_run(model) and model._hidden.owners is not None:
-        model._hidden.owners.begin_epoch(model, [part.model.variables for part in model._hidden.cut.parts])
+        model._hidden.owners.begin_epoch(
+            model, [part.model.variables for part in model._hidden.cut.parts]
+        )
 
 
 def loss_lag(model: keras.Model) -> float:
@@ -53,7 +64,9 @@ def loss_lag(model: keras.Model) -> float:
 
 
 def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
-    """Returns a function that puts back the batch that was read ahead by now, for when the data are rewound."""
+    """Returns a function that puts back the batch that was read ahead by now, for when the data are
+    rewound.
+    """
     if not hasattr(model, "tfdist_end_epoch"):
         return lambda: None
     reader, ahead = model._hidden.reader, model._hidden.reader.ahead

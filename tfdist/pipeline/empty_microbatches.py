@@ -17,35 +17,48 @@ OutputsAndLosses = tuple[list[tf.Tensor], list[tf.Tensor]]
 def with_dummy_sample(
     stage: keras.Model, inputs: list[tf.Tensor], call: Callable[[list[tf.Tensor]], OutputsAndLosses]
 ) -> OutputsAndLosses:
-    """Calls a stage on one sample of ones if its inputs are empty, and drops that from its outputs; other inputs are not copied.
+    """Calls a stage on one sample of ones if its inputs are empty, and drops that from its outputs;
+    other inputs are not copied.
 
     The dummy's gradient is zero, and so is the weight of the layers' losses.
     """
     if not in_replica() or not _accepts_dummy(stage, inputs):
         return call(inputs)
     counts = [tf.shape(tensor)[0] for tensor in inputs]
-    outputs, losses = call([_pad(tensor, count) for tensor, count in zip(inputs, counts, strict=True)])
+    outputs, losses = call(
+        [_pad(tensor, count) for tensor, count in zip(inputs, counts, strict=True)]
+    )
     kept = tf.minimum(counts[0], 1)
     return [_unpad(output, kept) for output in outputs], losses
 
 
 def _accepts_dummy(stage: keras.Model, inputs: list[tf.Tensor]) -> bool:
-    """The batch axis and the valid inputs of a user's layer are unknown, and synchronized statistics would count the dummy."""
+    """The batch axis and the valid inputs of a user's layer are unknown, and synchronized
+    statistics would count the dummy.
+    """
     if has_user_code(stage) or not inputs or not is_numeric(inputs):
         return False
     for layer in stage._flatten_layers():
-        if getattr(layer, "synchronized", False) or (isinstance(layer, keras.layers.Embedding) and layer.input_dim == 1):
+        if getattr(layer, "synchronized", False) or (
+            isinstance(layer, keras.layers.Embedding) and layer.input_dim == 1
+        ):
             return False
-        if isinstance(layer, keras.layers.IntegerLookup | keras.layers.CategoryEncoding):  # 1 may be out of range
+        # 1 may be out of range.
+        if isinstance(layer, keras.layers.IntegerLookup | keras.layers.CategoryEncoding):
             return False
     return all(tensor.shape.rank and tensor.shape[0] is None for tensor in inputs)
 
 
 def _pad(tensor: tf.Tensor, count: tf.Tensor) -> tf.Tensor:
     paddings = tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * (tensor.shape.rank - 1))
-    return tf.ensure_shape(tf.pad(tensor, paddings, constant_values=tf.ones([], tensor.dtype)), tensor.shape)
+    return tf.ensure_shape(
+        tf.pad(tensor, paddings, constant_values=tf.ones([], tensor.dtype)), tensor.shape
+    )
 
 
 def _unpad(tensor: tf.Tensor, kept: tf.Tensor) -> tf.Tensor:
     others = tensor.shape.rank - 1
-    return tf.ensure_shape(tf.slice(tensor, [0] + [0] * others, [kept * tf.shape(tensor)[0]] + [-1] * others), tensor.shape)
+    return tf.ensure_shape(
+        tf.slice(tensor, [0] + [0] * others, [kept * tf.shape(tensor)[0]] + [-1] * others),
+        tensor.shape,
+    )

@@ -14,23 +14,30 @@ from tfdist.pipeline.stages import Batch
 
 
 class BatchReader:
-    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with the last.
+    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with
+    the last.
 
     Attributes:
-        has_own_data: Whether the last batches were those of one pipeline over ranks, and not global ones.
+        has_own_data: Whether the last batches were those of one pipeline over ranks, and not global
+            ones.
     """
 
     def __init__(self, owners: StageRanks | None) -> None:
         self._owners = owners
         self.has_own_data = self._joins = False
-        self.ahead: tuple[object, list[object]] = None, []  # an iterator, with the batch that was taken from it
+        # An iterator, with the batch that was taken from it.
+        self.ahead: tuple[object, list[object]] = None, []
 
-    def read(self, iterator: Iterator[object], strategy: tf.distribute.Strategy) -> tuple[list[Batch], bool]:
+    def read(
+        self, iterator: Iterator[object], strategy: tf.distribute.Strategy
+    ) -> tuple[list[Batch], bool]:
         """The batches of one execution, and whether the epoch ends with them."""
         if self._owners is not None:
             elements = getattr(iterator, "_elements", None)
             self._joins = elements == "replica batches"
-            self.has_own_data = self._joins or (elements == "whole batches" and strategy.extended.runner.sync.has_client_data)
+            self.has_own_data = self._joins or (
+                elements == "whole batches" and strategy.extended.runner.sync.has_client_data
+            )
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
@@ -45,9 +52,16 @@ class BatchReader:
         local, owners = strategy.experimental_local_results, self._owners
         if owners is not None and self._joins:
             batch = join_batches(batch, owners, strategy.extended.group)
-        if owners is not None and owners.place == 0 and not self.has_own_data and strategy.check_input != "off":
+        if (
+            owners is not None
+            and owners.place == 0
+            and not self.has_own_data
+            and strategy.check_input != "off"
+        ):
             # Only the batches of the first stages are trained on, each pipeline taking a shard.
             strategy.extended.group.record_fingerprint(numbered(fingerprint_of(batch), 1))
         elif owners is not None:  # a round would compare that of the last validation batch
             strategy.extended.group.record_fingerprint(tf.constant(0, tf.int64))
-        return keras.utils.unpack_x_y_sample_weight(tf.nest.map_structure(lambda tensor: local(tensor)[0], batch))
+        return keras.utils.unpack_x_y_sample_weight(
+            tf.nest.map_structure(lambda tensor: local(tensor)[0], batch)
+        )

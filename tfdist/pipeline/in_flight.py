@@ -6,11 +6,14 @@ from tfdist.pipeline.passes import State
 
 
 class InFlight:
-    """Keeps a state flat between graphs: `tf.function` takes over 10 ms to match and pack the queues of 8 stages."""
+    """Keeps a state flat between graphs: `tf.function` takes over 10 ms to match and pack the
+    queues of 8 stages.
+    """
 
     def __init__(self, state: State) -> None:
         self._initial, self._tensors = state, list[tf.Tensor]()
-        self._graph: tf.types.experimental.ConcreteFunction = None  # the last one, which has returned the tensors
+        # The last one, which has returned the tensors.
+        self._graph: tf.types.experimental.ConcreteFunction = None
         self._successors: dict[object, tuple[object, tf.types.experimental.ConcreteFunction]] = {}
 
     def clear(self) -> None:
@@ -19,12 +22,20 @@ class InFlight:
 
     @property
     def state(self) -> State:
-        return self._initial if self._graph is None else self._graph.function_type.pack_output(self._tensors)
+        return (
+            self._initial
+            if self._graph is None
+            else self._graph.function_type.pack_output(self._tensors)
+        )
 
     def advance(self, step: tf.types.experimental.PolymorphicFunction, *arguments: object) -> None:
         """Replaces the state by `step(state, *arguments)`."""
-        arguments = tf.nest.map_structure(lambda x: x if x is None else tf.convert_to_tensor(x), arguments, expand_composites=True)
-        inputs = self._tensors + [each for each in tf.nest.flatten(arguments, expand_composites=True) if each is not None]
+        arguments = tf.nest.map_structure(
+            lambda x: x if x is None else tf.convert_to_tensor(x), arguments, expand_composites=True
+        )
+        inputs = self._tensors + [
+            each for each in tf.nest.flatten(arguments, expand_composites=True) if each is not None
+        ]
         structure = tf.nest.map_structure(lambda each: getattr(each, "dtype", None), arguments)
         signature = structure, [each.shape.as_list() for each in inputs]
         known, graph = self._successors.get((self._graph, step), (None, None))

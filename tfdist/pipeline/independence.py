@@ -22,10 +22,15 @@ _log = logging.getLogger(__name__)
 
 
 def warn_of_batch_dependence(model: keras.Model) -> None:
-    """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be meant."""
-    if reason := _padding(model) or (has_user_code(model) and _traced(model, leaves_scope=tf.distribute.has_strategy())):
+    """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be
+    meant.
+    """
+    if reason := _padding(model) or (
+        has_user_code(model) and _traced(model, leaves_scope=tf.distribute.has_strategy())
+    ):
         _log.warning(
-            "A pipeline runs layers on part of a batch at a time, so %s may train differently from the plain model: %s.",
+            "A pipeline runs layers on part of a batch at a time, so %s may train differently "
+            "from the plain model: %s.",
             model.name,
             reason,
         )
@@ -34,16 +39,23 @@ def warn_of_batch_dependence(model: keras.Model) -> None:
 def _padding(model: keras.Model) -> str:
     for layer in model._flatten_layers():
         config = layer.get_config() if isinstance(layer, keras.layers.TextVectorization) else {}
-        if config.get("output_mode") == "int" and config["output_sequence_length"] is None and not config["ragged"]:
+        if (
+            config.get("output_mode") == "int"
+            and config["output_sequence_length"] is None
+            and not config["ragged"]
+        ):
             return f"{layer.name} pads to the longest text; set its output_sequence_length"
     return ""
 
 
 @contextlib.contextmanager
 def _without_strategy() -> Iterator[None]:
-    """Leaves the strategy's scope, where losses such as `tf.nn.compute_average_loss` cannot be computed."""
+    """Leaves the strategy's scope, where losses such as `tf.nn.compute_average_loss` cannot be
+    computed.
+    """
     was_inlining = tf.config.functions_run_eagerly()
-    tf.config.run_functions_eagerly(True)  # or a layer's `tf.function` would reuse this trace in training, on this rank alone
+    # Or a layer's `tf.function` would reuse this trace in training, on this rank alone.
+    tf.config.run_functions_eagerly(True)
     distribute_lib._push_per_thread_mode(distribute_lib._get_default_replica_mode())
     try:
         yield
@@ -55,18 +67,26 @@ def _without_strategy() -> Iterator[None]:
 def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
     found: list[str] = []
-    structure = model.inputs[0] if len(model.inputs) == 1 and isinstance(model, keras.Sequential) else model.input
+    structure = (
+        model.inputs[0]
+        if len(model.inputs) == 1 and isinstance(model, keras.Sequential)
+        else model.input
+    )
 
     def forward(*inputs: tf.Tensor) -> None:
         for tensor in inputs:
             label(tensor, Dependence(Form.SAMPLES))
         with _without_strategy() if leaves_scope else contextlib.nullcontext():
-            outputs = tf.nest.flatten(model(tf.nest.pack_sequence_as(structure, inputs), training=False))
+            outputs = tf.nest.flatten(
+                model(tf.nest.pack_sequence_as(structure, inputs), training=False)
+            )
         analysis = Analysis(Sources(), found.append)
         for output in outputs:
             analysis.resolve(output)
         if any(
-            analysis.resolve(loss).dependence.degree for loss in model.losses if isinstance(loss, tf.Tensor) and not loss.shape.rank
+            analysis.resolve(loss).dependence.degree
+            for loss in model.losses
+            if isinstance(loss, tf.Tensor) and not loss.shape.rank
         ):
             found.append("a layer adds a sum over the samples to the loss")
 

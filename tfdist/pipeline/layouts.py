@@ -1,4 +1,6 @@
-"""The cost model of pipelines: the ways to divide ranks into pipelines, and their predicted step times."""
+"""The cost model of pipelines: the ways to divide ranks into pipelines, and their predicted step
+times.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ class Profile(NamedTuple):
 
     layer_s: Sequence[float]  # forward and backward; only their proportions count
     layer_bytes: Sequence[float]  # of weights
-    activation_bytes: Sequence[float]  # of a sample's activations after each layer, where the model may be cut
+    # Of a sample's activations after each layer, where the model may be cut.
+    activation_bytes: Sequence[float]
     fixed_s: float  # of a forward and a backward pass of an empty batch
     sample_s: float  # what each sample adds
 
@@ -54,24 +57,38 @@ def predict_layouts(
     *,
     share_cores: bool = True,
 ) -> list[Layout]:
-    """All ways to divide the ranks into pipelines, and the number of micro-batches that is the fastest for each.
+    """All ways to divide the ranks into pipelines, and the number of micro-batches that is the
+    fastest for each.
 
-    It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for `passes_s`.
+    It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for
+    `passes_s`.
     """
     ranks = hosts * ranks_per_host
     host_of = [rank // ranks_per_host for rank in range(ranks)]
     found = []
     for stages in range(1, min(ranks, len(profile.layer_s)) + 1):
         if ranks % stages == 0 and batch * stages >= ranks:
-            samples, tried = batch * stages / ranks, microbatches or [times * stages for times in (1, 2, 4, 8)]
+            samples, tried = (
+                batch * stages / ranks,
+                microbatches or [times * stages for times in (1, 2, 4, 8)],
+            )
             counts = [count for count in tried if stages > 1 and count <= samples]
-            layouts = [_predict(profile, samples, stages, count, host_of, network, share_cores) for count in counts or [1]]
+            layouts = [
+                _predict(profile, samples, stages, count, host_of, network, share_cores)
+                for count in counts or [1]
+            ]
             found.append(min(layouts, key=lambda layout: layout.step_s))
     return found
 
 
 def _predict(
-    profile: Profile, samples: float, stages: int, microbatches: int, host_of: Sequence[int], network: Network, share_cores: bool
+    profile: Profile,
+    samples: float,
+    stages: int,
+    microbatches: int,
+    host_of: Sequence[int],
+    network: Network,
+    share_cores: bool,
 ) -> Layout:
     parts = list(itertools.pairwise([*partition(profile.layer_s, stages), len(profile.layer_s)]))
     whole_s = profile.fixed_s + profile.sample_s * samples / microbatches
@@ -81,18 +98,38 @@ def _predict(
         sent_bytes = profile.activation_bytes[end - 1] * samples / microbatches
         costs.append(StageCost((1 - BACKWARD) * time_s, BACKWARD * time_s, sent_bytes))
     pipelines = pipelines_of(len(host_of), stages)
-    step_s = passes_s(eager_1f1b(stages, microbatches), costs, pipelines, host_of, network, share_cores=share_cores)
+    step_s = passes_s(
+        eager_1f1b(stages, microbatches),
+        costs,
+        pipelines,
+        host_of,
+        network,
+        share_cores=share_cores,
+    )
     weight_bytes = max(sum(profile.layer_bytes[start:end]) for start, end in parts)
-    all_reduce_s = max(_all_reduce_s(peers, host_of, weight_bytes, network) for peers in zip(*pipelines, strict=True))
-    # A pipeline all-reduces after all passes; without stages, the all-reduce overlaps with the backward pass.
-    step_s = step_s + all_reduce_s if stages > 1 else mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
+    all_reduce_s = max(
+        _all_reduce_s(peers, host_of, weight_bytes, network)
+        for peers in zip(*pipelines, strict=True)
+    )
+    # A pipeline all-reduces after all passes; without stages, the all-reduce overlaps with the
+    # backward pass.
+    step_s = (
+        step_s + all_reduce_s
+        if stages > 1
+        else mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
+    )
     return Layout(len(pipelines), stages, microbatches, step_s, weight_bytes)
 
 
-def _all_reduce_s(ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network) -> float:
+def _all_reduce_s(
+    ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network
+) -> float:
     """The time of an all-reduce over the ranks that have the same stage."""
     rank_hosts = [host_of[rank] for rank in ranks]
-    hosts = [[number for number, each in enumerate(rank_hosts) if each == host] for host in sorted(set(rank_hosts))]
+    hosts = [
+        [number for number, each in enumerate(rank_hosts) if each == host]
+        for host in sorted(set(rank_hosts))
+    ]
     return min(predict_s(hosts, math.ceil(size_bytes), network).values())
 
 
@@ -113,10 +150,11 @@ def passes_s(
     *,
     share_cores: bool = True,
 ) -> float:
-    """Simulates a step: each rank runs the passes of its stage in order, as soon as their inputs arrive.
+    """Simulates a step: each rank runs the passes of its stage in order, as soon as their inputs
+    arrive.
 
-    Messages from one host to another go one after the other. With `share_cores`, ranks of a host that compute at the same time are
-    slower by as much; those on GPUs of their own are not.
+    Messages from one host to another go one after the other. With `share_cores`, ranks of a host
+    that compute at the same time are slower by as much; those on GPUs of their own are not.
 
     Example:
         >>> from tfdist.pipeline.schedule import gpipe
@@ -125,8 +163,14 @@ def passes_s(
         >>> round(passes_s(gpipe(2, 4), [StageCost(1.0, 2.0, 0.0)] * 2, [(0, 1)], [0, 1], wire), 6)
         15.0
     """
-    of_stage = [[slot for slot in sorted(slots) if slot.stage == stage] for stage in range(len(costs))]
-    left = {rank: collections.deque(of_stage[stage]) for ranks in pipelines for stage, rank in enumerate(ranks)}
+    of_stage = [
+        [slot for slot in sorted(slots) if slot.stage == stage] for stage in range(len(costs))
+    ]
+    left = {
+        rank: collections.deque(of_stage[stage])
+        for ranks in pipelines
+        for stage, rank in enumerate(ranks)
+    }
     pipeline_of = {rank: ranks for ranks in pipelines for rank in ranks}
     simulation = _Simulation(left, pipeline_of, costs, host_of, network, share_cores)
     while simulation.advance():
@@ -145,22 +189,35 @@ class _Simulation:
     network: Network
     share_cores: bool
     now_s: float = 0.0
-    # The pass of each busy rank, and the seconds that are left of it if the rank has a core for itself.
+    # The pass of each busy rank, and the seconds that are left of it if the rank has a core for
+    # itself.
     running: dict[int, tuple[Slot, float]] = dataclasses.field(default_factory=dict)
     arrives_s: dict[tuple[int, str, int], float] = dataclasses.field(default_factory=dict)
     link_free_s: dict[tuple[int, int], float] = dataclasses.field(default_factory=dict)
 
     def advance(self) -> bool:
-        """Advances to the next end of a pass or arrival of a message; returns whether there is one."""
+        """Advances to the next end of a pass or arrival of a message.
+
+        Returns whether there is one.
+        """
         for rank, slots in self.left.items():
             if rank not in self.running and slots and self._is_ready(rank, slots[0]):
                 slot = slots.popleft()
                 cost = self.costs[slot.stage]
-                self.running[rank] = slot, max(_EPSILON_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s)
+                self.running[rank] = (
+                    slot,
+                    max(
+                        _EPSILON_S, cost.forward_s if slot.direction == FORWARD else cost.backward_s
+                    ),
+                )
         busy = collections.Counter(self.host_of[rank] for rank in self.running)
-        speeds = {rank: 1 / busy[self.host_of[rank]] if self.share_cores else 1.0 for rank in self.running}
+        speeds = {
+            rank: 1 / busy[self.host_of[rank]] if self.share_cores else 1.0 for rank in self.running
+        }
         ends_s = [left_s / speeds[rank] for rank, (_, left_s) in self.running.items()]
-        arrives_s = [time_s - self.now_s for time_s in self.arrives_s.values() if time_s > self.now_s]
+        arrives_s = [
+            time_s - self.now_s for time_s in self.arrives_s.values() if time_s > self.now_s
+        ]
         if not ends_s and not arrives_s:
             return False
         passed_s = min([*ends_s, *arrives_s])
@@ -173,9 +230,15 @@ class _Simulation:
         return True
 
     def _is_ready(self, rank: int, slot: Slot) -> bool:
-        """Whether a pass has its input from another stage; the passes of its own stage are in order anyway."""
+        """Whether a pass has its input from another stage.
+
+        The passes of its own stage are in order anyway.
+        """
         first = 0 if slot.direction == FORWARD else len(self.costs) - 1
-        return slot.stage == first or self.arrives_s.get((rank, slot.direction, slot.minibatch), math.inf) <= self.now_s
+        return (
+            slot.stage == first
+            or self.arrives_s.get((rank, slot.direction, slot.minibatch), math.inf) <= self.now_s
+        )
 
     def _send(self, rank: int, slot: Slot) -> None:
         stage = slot.stage + (1 if slot.direction == FORWARD else -1)
@@ -185,5 +248,7 @@ class _Simulation:
         hosts = self.host_of[rank], self.host_of[to]
         link = self.network.inside if hosts[0] == hosts[1] else self.network.across
         begins_s = max(self.now_s, self.link_free_s.get(hosts, 0.0))
-        self.link_free_s[hosts] = sent_s = begins_s + self.costs[min(stage, slot.stage)].sent_bytes / link.bytes_per_s
+        self.link_free_s[hosts] = sent_s = (
+            begins_s + self.costs[min(stage, slot.stage)].sent_bytes / link.bytes_per_s
+        )
         self.arrives_s[to, slot.direction, slot.minibatch] = sent_s + link.latency_s

@@ -33,15 +33,22 @@ class Backward(TypedDict):
 
 
 class Neighbors:
-    """Sends to and receives from the adjacent ranks of a pipeline, as operations of a `tf.function`.
+    """Sends to and receives from the adjacent ranks of a pipeline, as operations of a
+    `tf.function`.
 
-    Labels come from the first rank, with the inputs: if each rank read its own, random preprocessing would mismatch them.
+    Labels come from the first rank, with the inputs: if each rank read its own, random
+    preprocessing would mismatch them.
     """
 
     def __init__(self, owners: StageRanks, cut: Cut, own: range) -> None:
-        self._made, self._used = (cut.crossing(k) if k >= 0 else [] for k in (own.stop - 1, own.start - 1))
+        self._made, self._used = (
+            cut.crossing(k) if k >= 0 else [] for k in (own.stop - 1, own.start - 1)
+        )
         self._specs, self._owners = cut.specs, owners
-        self._has_gradient = {index: spec.dtype.is_floating and index not in cut.inputs for index, spec in cut.specs.items()}
+        self._has_gradient = {
+            index: spec.dtype.is_floating and index not in cut.inputs
+            for index, spec in cut.specs.items()
+        }
 
     def expect(self, forward: int, backward: int) -> None:
         """Announces how many minibatches the next step receives from each side."""
@@ -54,13 +61,18 @@ class Neighbors:
         return self._send(self._owners.after, [minibatch["loss"], *tensors, *_targets(minibatch)])
 
     def receive_forward(self, minibatch: Minibatch) -> Minibatch:
-        """Receives a minibatch from the previous stage; the given one supplies the structure of the targets."""
+        """Receives a minibatch from the previous stage.
+
+        The given one supplies the structure of the targets.
+        """
         targets = _targets(minibatch)
         specs = [self._specs[i] for i in self._used]
         loss, *found = _receive(self._owners.before, [_SCALAR, *specs, *map(spec_of, targets)])
         tensors = dict(zip(self._used, found, strict=False))
         given = iter(found[len(specs) :])
-        targets = tf.nest.map_structure(lambda each: None if each is None else next(given), minibatch["targets"])
+        targets = tf.nest.map_structure(
+            lambda each: None if each is None else next(given), minibatch["targets"]
+        )
         return {**minibatch, "tensors": tensors, "targets": targets, "loss": loss}
 
     def send_backward(self, back: Backward) -> tf.Operation:
@@ -69,7 +81,9 @@ class Neighbors:
 
     def receive_backward(self) -> Backward:
         indices = [i for i in self._made if self._has_gradient[i]]
-        share, scale, *found = _receive(self._owners.after, [_SCALAR, _SCALAR, *(self._specs[i] for i in indices)])
+        share, scale, *found = _receive(
+            self._owners.after, [_SCALAR, _SCALAR, *(self._specs[i] for i in indices)]
+        )
         return {"tensors": dict(zip(indices, found, strict=True)), "share": share, "scale": scale}
 
     def _send(self, link: Link | None, tensors: list[tf.Tensor]) -> tf.Operation:

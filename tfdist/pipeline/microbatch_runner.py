@@ -15,7 +15,8 @@ PLANS: dict[str, Callable[[int, int], list[Slot]]] = {"gpipe": gpipe, "1f1b": ea
 
 
 class MicrobatchRunner:
-    """Runs all micro-batches forward and backward, then updates all stages once, as the plain model would.
+    """Runs all micro-batches forward and backward, then updates all stages once, as the plain model
+    would.
 
     With "gpipe", one loss is computed over the whole batch.
     """
@@ -26,7 +27,11 @@ class MicrobatchRunner:
         self._stages, self._count = stages, microbatches
         self._slots = stages.order(PLANS[schedule], microbatches)
         self._together = microbatches if schedule == "gpipe" else 1
-        self._run = tf.function(lambda batches: stages.run(lambda: self._step(batches)), reduce_retracing=True, autograph=False)
+        self._run = tf.function(
+            lambda batches: stages.run(lambda: self._step(batches)),
+            reduce_retracing=True,
+            autograph=False,
+        )
 
     def train(self, batches: Sequence[Batch]) -> None:
         """Takes one step for each batch."""
@@ -54,13 +59,17 @@ class MicrobatchRunner:
         for slot in self._slots:
             if slot.direction == FORWARD:
                 if slot.stage == stages.own.start:
-                    with passes.after_last(slot.stage):  # or slicing later micro-batches could delay the first pass
+                    # Or slicing later micro-batches could delay the first pass.
+                    with passes.after_last(slot.stage):
                         microbatch, part = shard_of(batch, slot.minibatch, self._count)
                         passes.enter(microbatch, share, part)
                 passes.forward(slot.stage, weights[slot.stage])
             else:
-                # Once for each loss, before this rank waits for its gradients: a masked loss all-reduces its divisor.
-                if slot.stage + 1 == stages.own.stop < len(stages) and (self._together == 1 or slot.minibatch == 0):
+                # Once for each loss, before this rank waits for its gradients: a masked loss
+                # all-reduces its divisor.
+                if slot.stage + 1 == stages.own.stop < len(stages) and (
+                    self._together == 1 or slot.minibatch == 0
+                ):
                     with passes.after_last(slot.stage):
                         stages.update_metrics_empty()
                 passes.backward(slot.stage, weights[slot.stage])

@@ -15,11 +15,16 @@ State = dict[str, list[list[Any]]]
 
 def no_minibatches(stages: int) -> State:
     """The queues of an empty pipeline."""
-    return {name: [[] for _ in range(stages)] for name in ("waiting", "saved", "back", "sums", "factors")}
+    return {
+        name: [[] for _ in range(stages)]
+        for name in ("waiting", "saved", "back", "sums", "factors")
+    }
 
 
 class Passes:
-    """Traces the passes of this process's stages. `together` minibatches share one loss. Each stage has five queues.
+    """Traces the passes of this process's stages.
+
+    `together` minibatches share one loss. Each stage has five queues.
 
     ```
     waiting[k]    the inputs of its next forward passes
@@ -41,10 +46,16 @@ class Passes:
 
     def enter(self, batch: Batch, share: tf.Tensor, part: float | tf.Tensor = 1.0) -> None:
         """Queues a minibatch for the first stage."""
-        self._state["waiting"][self._stages.own.start].append(self._stages.enter(batch, share, part))
+        self._state["waiting"][self._stages.own.start].append(
+            self._stages.enter(batch, share, part)
+        )
 
-    def forward(self, k: int, weights: Sequence[tf.Tensor], stashed_weights: Sequence[tf.Tensor] = ()) -> None:
-        """Runs the next minibatch through stage k; `stashed_weights` are stashed for its backward pass."""
+    def forward(
+        self, k: int, weights: Sequence[tf.Tensor], stashed_weights: Sequence[tf.Tensor] = ()
+    ) -> None:
+        """Runs the next minibatch through stage k; `stashed_weights` are stashed for its backward
+        pass.
+        """
         stages, minibatch = self._stages, self._state["waiting"][k].pop(0)
         if k == stages.own.start and k:
             minibatch = stages.neighbors.receive_forward(minibatch)
@@ -54,7 +65,9 @@ class Passes:
         stashed = list(map(stages.weights.stash, stages.variables[k], stashed_weights))
         self._state["saved"][k].append({"saved": saved, "weights": stashed})
         if stages.factors is not None:
-            self._state["saved"][k][-1]["samples"] = count_samples([minibatch["targets"], minibatch["tensors"]])
+            self._state["saved"][k][-1]["samples"] = count_samples(
+                [minibatch["targets"], minibatch["tensors"]]
+            )
         if k + 1 == len(stages):
             self._ended.append(minibatch)
             if len(self._ended) == self._together:
@@ -66,10 +79,16 @@ class Passes:
             self._done[self._busy(k)] = [stages.neighbors.send_forward(minibatch)]
 
     def backward(self, k: int, weights: Sequence[tf.Tensor]) -> None:
-        """Runs the oldest minibatch backward through stage k, and adds up the gradients of its variables."""
+        """Runs the oldest minibatch backward through stage k, and adds up the gradients of its
+        variables.
+        """
         stages, entry = self._stages, self._state["saved"][k].pop(0)
         stashed = list(map(stages.weights.unstash, stages.variables[k], entry["weights"]))
-        back = self._state["back"][k].pop(0) if k + 1 in stages.own or k + 1 == len(stages) else stages.neighbors.receive_backward()
+        back = (
+            self._state["back"][k].pop(0)
+            if k + 1 in stages.own or k + 1 == len(stages)
+            else stages.neighbors.receive_backward()
+        )
         with self.after_last(k):
             back, gradients, calls = stages.backward(k, back, entry["saved"], stashed or weights)
         self._done[self._busy(k)] = [gradient.op for gradient in gradients if gradient is not None]
@@ -77,23 +96,35 @@ class Passes:
             self._state["back"][k - 1].append(back)
         elif k:
             self._done[self._busy(k)] = [stages.neighbors.send_backward(back)]
-        if sums := self._state["sums"][k]:  # added at once, so that at most two sets of gradients exist at a time
+        # Added at once, so that at most two sets of gradients exist at a time.
+        if sums := self._state["sums"][k]:
             with stages.device(k):
-                gradients = [None if one is None else one + other for one, other in zip(sums, gradients, strict=True)]
+                gradients = [
+                    None if one is None else one + other
+                    for one, other in zip(sums, gradients, strict=True)
+                ]
         self._state["sums"][k] = gradients
         if stages.factors is not None:
             with stages.device(k):
-                total = stages.factors.add(k, calls, entry["samples"], back, *self._state["factors"][k])
+                total = stages.factors.add(
+                    k, calls, entry["samples"], back, *self._state["factors"][k]
+                )
             self._state["factors"][k] = [total]
 
     def update(self, which: Sequence[int], before: Callable[[], None] = lambda: None) -> None:
         """Updates some stages with those sums, and starts new ones; see `Stages.apply`."""
         state, factors = self._state, self._stages.factors
-        with nullcontext() if factors is None else factors.updating({k: state["factors"][k].pop() for k in which}):
+        with (
+            nullcontext()
+            if factors is None
+            else factors.updating({k: state["factors"][k].pop() for k in which})
+        ):
             self._stages.apply(which, [each for k in which for each in state["sums"][k]], before)
         for k in which:
             state["sums"][k] = []
 
     def _busy(self, k: int) -> int:
-        """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for its first message."""
+        """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for
+        its first message.
+        """
         return k if self._stages.neighbors is None else self._stages.own.start

@@ -48,7 +48,8 @@ SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class PipelineModel(keras.Model):
-    """Pipeline parallelism: splits a model into stages, one per device, and streams minibatches through them.
+    """Pipeline parallelism: splits a model into stages, one per device, and streams minibatches
+    through them.
 
     ```
     "gpipe"      the micro-batches of one batch forward, then backward, then one update     the plain model's weights
@@ -60,29 +61,36 @@ class PipelineModel(keras.Model):
     "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends    s: updates until then; v: momentum
     ```
 
-    An epoch begins with empty stages and ends when the last minibatch has left them: none is lost or trained on twice. Metrics are
-    computed as minibatches reach the last stage. Use `compile(steps_per_execution=)` above 1: stages then begin the next
-    minibatch while others finish the current one.
+    An epoch begins with empty stages and ends when the last minibatch has left them: none is lost
+    or trained on twice. Metrics are computed as minibatches reach the last stage. Use
+    `compile(steps_per_execution=)` above 1: stages then begin the next minibatch while others
+    finish the current one.
 
-    Under a `HierarchicalStrategy(pipelined=True)` each process has a pipeline over its devices, trains on its shard of each batch,
-    and gradients are all-reduced stage by stage. With `pipelined=4` each pipeline spans 4 ranks, each with one stage per device.
-    During an epoch a rank holds only the weights of its stages; between epochs all ranks have all weights.
+    Under a `HierarchicalStrategy(pipelined=True)` each process has a pipeline over its devices,
+    trains on its shard of each batch, and gradients are all-reduced stage by stage. With
+    `pipelined=4` each pipeline spans 4 ranks, each with one stage per device. During an epoch a
+    rank holds only the weights of its stages; between epochs all ranks have all weights.
 
     Args:
-        model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a subclassed one that defines
-            `pipeline_stages()` and `pipeline_inputs()`. It is not modified until `unpipelined`.
+        model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a
+            subclassed one that defines `pipeline_stages()` and `pipeline_inputs()`. It is not
+            modified until `unpipelined`.
         devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
         schedule: One of those above. Defaults to `"spectrain"`.
-        microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more. Defaults to the number of stages.
-        balance: What is balanced: "time", measured here, "parameters", or a list of the number of layers of each stage.
-            Nested models are cut too, unless the list adds up to the top-level layers. Defaults to `"time"`.
-        recompute: Whether activations are recomputed in the backward pass, which saves their memory. Defaults to `False`.
-        async_microbatches: The micro-batches of a batch for the asynchronous schedules, which ignore `microbatches`. A stage
-            updates once for each batch; with as many as stages, weights are at most one update old. Defaults to 1.
+        microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more.
+            Defaults to the number of stages.
+        balance: What is balanced: "time", measured here, "parameters", or a list of the number of
+            layers of each stage. Nested models are cut too, unless the list adds up to the
+            top-level layers. Defaults to `"time"`.
+        recompute: Whether activations are recomputed in the backward pass, which saves their
+            memory. Defaults to `False`.
+        async_microbatches: The micro-batches of a batch for the asynchronous schedules, which
+            ignore `microbatches`. A stage updates once for each batch; with as many as stages,
+            weights are at most one update old. Defaults to 1.
 
     Raises:
-        ValueError: If the model cannot be cut, there are more stages than layers, or an argument is not known; in `fit`, if the
-            optimizer does not support the schedule.
+        ValueError: If the model cannot be cut, there are more stages than layers, or an argument is
+            not known; in `fit`, if the optimizer does not support the schedule.
 
     Example:
         >>> layers = [keras.layers.Dense(4, activation="relu") for _ in range(4)]
@@ -92,8 +100,9 @@ class PipelineModel(keras.Model):
         >>> plain = model.unpipelined()
 
     Reference:
-        Huang et al. 2018 (GPipe), arXiv 1811.06965. Harlap et al. 2018 (PipeDream), arXiv 1806.03377. Chen, Yang and Cheng 2018
-        (SpecTrain), arXiv 1809.02839, equation 4. Here s is counted for the schedule that runs, and equals the paper's.
+        Huang et al. 2018 (GPipe), arXiv 1811.06965. Harlap et al. 2018 (PipeDream), arXiv
+        1806.03377. Chen, Yang and Cheng 2018 (SpecTrain), arXiv 1809.02839, equation 4. Here s is
+        counted for the schedule that runs, and equals the paper's.
     """
 
     def __init__(
@@ -111,56 +120,118 @@ class PipelineModel(keras.Model):
         super().__init__(**kwargs)
         check_known("schedule", schedule, SCHEDULES)
         if microbatches is not None and microbatches < 1:
-            raise InvalidArgumentError("`microbatches` must be 1 or more.", microbatches=microbatches)
-        check_number("async_microbatches", async_microbatches, lambda n: isinstance(n, int) and n >= 1, "an integer of 1 or more")
+            raise InvalidArgumentError(
+                "`microbatches` must be 1 or more.", microbatches=microbatches
+            )
+        check_number(
+            "async_microbatches",
+            async_microbatches,
+            lambda n: isinstance(n, int) and n >= 1,
+            "an integer of 1 or more",
+        )
         if schedule in PLANS and async_microbatches > 1:
             message = "A synchronous schedule takes `microbatches`, not `async_microbatches`."
-            raise InvalidArgumentError(message, schedule=schedule, async_microbatches=async_microbatches)
+            raise InvalidArgumentError(
+                message, schedule=schedule, async_microbatches=async_microbatches
+            )
         patch_model_methods()
         strategy = tf.distribute.get_strategy()
         if (replicas := strategy.num_replicas_in_sync // getattr(strategy, "size", 1)) > 1:
-            message = "A process holds one pipeline, not several replicas: use tfdist.HierarchicalStrategy(pipelined=True)."
-            raise UnsupportedError(message, strategy=type(strategy).__name__, local_replicas=replicas)
-        is_custom = type(model).train_step is not keras.Model.train_step or type(model).compute_loss is not keras.Model.compute_loss
-        check_compatible({Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__})
+            message = (
+                "A process holds one pipeline, not several replicas: use "
+                "tfdist.HierarchicalStrategy(pipelined=True)."
+            )
+            raise UnsupportedError(
+                message, strategy=type(strategy).__name__, local_replicas=replicas
+            )
+        is_custom = (
+            type(model).train_step is not keras.Model.train_step
+            or type(model).compute_loss is not keras.Model.compute_loss
+        )
+        check_compatible(
+            {Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__}
+        )
         self.schedule, self.recompute, group = schedule, recompute, group_of(strategy)
         self.has_strategy = tf.distribute.has_strategy()
-        placement = stage_devices(devices, strategy.devices if getattr(strategy, "pipelined", False) else default_devices())
+        placement = stage_devices(
+            devices,
+            strategy.devices if getattr(strategy, "pipelined", False) else default_devices(),
+        )
         updater = runner_of(strategy).updater
-        owners = updater if isinstance(updater, StageRanks) else None  # None if each process has whole pipelines
+        # None if each process has whole pipelines.
+        owners = updater if isinstance(updater, StageRanks) else None
         if owners is not None:
             placement = placement * len(owners.pipelines[0])
         if len(placement) == 1 and group.rank == 0:
             notice(
                 _log,
-                "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain model does.%s",
+                "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain "
+                "model does.%s",
                 placement[0],
-                " HierarchicalStrategy(pipelined=2) places stages on separate processes." if group.size > 1 else "",
+                " HierarchicalStrategy(pipelined=2) places stages on separate processes."
+                if group.size > 1
+                else "",
             )
-        self.microbatches, self.async_microbatches = microbatches or len(placement), async_microbatches
-        if schedule not in PLANS and (microbatches or 1) > async_microbatches == 1 and group.rank == 0:
-            _log.warning("schedule=%r ignores microbatches=%d: use `async_microbatches` to split batches.", schedule, microbatches)
+        self.microbatches, self.async_microbatches = (
+            microbatches or len(placement),
+            async_microbatches,
+        )
+        if (
+            schedule not in PLANS
+            and (microbatches or 1) > async_microbatches == 1
+            and group.rank == 0
+        ):
+            _log.warning(
+                "schedule=%r ignores microbatches=%d: use `async_microbatches` to split batches.",
+                schedule,
+                microbatches,
+            )
         splits = (self.microbatches if schedule in PLANS else async_microbatches) > 1
         source, may_tie = as_functional(model), schedule in PLANS
         inline = cuts_nested_models(source, balance)
         if group.rank == 0 and (splits or group.size > 1):
             warn_of_batch_dependence(source)
-        # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it down.
+        # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it
+        # down.
         measures = balance != "time" or group.rank == 0
-        starts = stage_starts(source, len(placement), balance if measures else "parameters", may_tie, owners is not None)
-        starts = json.loads(runner_of(strategy).recovery.share(group.broadcast_bytes(json.dumps(starts).encode())))
-        self.model, parts, sizes = place_stages(source, starts, placement, owners, inline=inline, may_tie=may_tie)
+        starts = stage_starts(
+            source,
+            len(placement),
+            balance if measures else "parameters",
+            may_tie,
+            owners is not None,
+        )
+        starts = json.loads(
+            runner_of(strategy).recovery.share(group.broadcast_bytes(json.dumps(starts).encode()))
+        )
+        self.model, parts, sizes = place_stages(
+            source, starts, placement, owners, inline=inline, may_tie=may_tie
+        )
         self.output_names = output_names(self.model)
-        if parts.output_masks and schedule != "gpipe" and (splits or (schedule not in PLANS and owners is not None)):
+        if (
+            parts.output_masks
+            and schedule != "gpipe"
+            and (splits or (schedule not in PLANS and owners is not None))
+        ):
             message = (
-                'A masked loss is divided by the unmasked positions of the whole batch: use schedule="gpipe", which counts them.'
+                "A masked loss is divided by the unmasked positions of the whole batch: use "
+                'schedule="gpipe", which counts them.'
             )
-            raise UnsupportedError(message, masked_output=parts.outputs.index(min(parts.output_masks)), schedule=schedule)
+            raise UnsupportedError(
+                message,
+                masked_output=parts.outputs.index(min(parts.output_masks)),
+                schedule=schedule,
+            )
         add_preprocessing(self, model)
         # Keras would count the weights and losses of what it finds in attributes twice.
-        self._hidden = SimpleNamespace(plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes)
+        self._hidden = SimpleNamespace(
+            plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes
+        )
         self._hidden.runner = self._hidden.iterator = None
-        self._hidden.reader, self._hidden.trained = BatchReader(owners), set(map(id, model.trainable_weights))
+        self._hidden.reader, self._hidden.trained = (
+            BatchReader(owners),
+            set(map(id, model.trainable_weights)),
+        )
         self._extra_losses: list[tf.Tensor] | None = None
         self.built = True
 
@@ -194,22 +265,33 @@ class PipelineModel(keras.Model):
 
     @property
     def waiting_weight_bytes(self) -> int:
-        """The size of the weights that are stashed for backward passes; 0 unless the schedule is "stash"."""
+        """The size of the weights that are stashed for backward passes; 0 unless the schedule is
+        "stash".
+        """
         return 0 if self._hidden.runner is None else int(self._hidden.runner.waiting_weight_bytes)
 
-    def compile(self, optimizer: str | keras.optimizers.Optimizer = "rmsprop", *args: object, **kwargs: object) -> None:
+    def compile(
+        self,
+        optimizer: str | keras.optimizers.Optimizer = "rmsprop",
+        *args: object,
+        **kwargs: object,
+    ) -> None:
         if set(map(id, self._hidden.plain.trainable_weights)) != self._hidden.trained:
             raise UnsupportedError(
-                "A pipeline trains a copy of its model: after freezing or unfreezing layers of the original, create a new one "
-                "with PipelineModel(model.unpipelined()).",
+                "A pipeline trains a copy of its model: after freezing or unfreezing layers of "
+                "the original, create a new one with PipelineModel(model.unpipelined()).",
                 changed_model=self._hidden.plain.name,
             )
         jit = cast(Jit, kwargs.pop("jit_compile", "auto" if KERAS_3 else False))
-        super().compile(optimizer, *args, **kwargs, jit_compile=False)  # Keras would compile the whole step, for one device
+        # Keras would compile the whole step, for one device.
+        super().compile(optimizer, *args, **kwargs, jit_compile=False)
         self._compile_config.config["jit_compile"] = jit
         if self._hidden.owners is not None and Feature.KFAC in optimizer_features(self.optimizer):
             shard_by_layer(self.model)
-        self._hidden.runner, self._hidden.jit = None, jit_compile.resolve_jit(self.model, jit) if KERAS_3 else jit
+        self._hidden.runner, self._hidden.jit = (
+            None,
+            jit_compile.resolve_jit(self.model, jit) if KERAS_3 else jit,
+        )
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))
@@ -234,27 +316,41 @@ class PipelineModel(keras.Model):
         }
 
     @classmethod
-    def from_config(cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None) -> PipelineModel:
-        plain = keras.saving.deserialize_keras_object(config["model"], custom_objects=custom_objects)
-        if not plain.built and isinstance(plain, keras.Sequential):  # Keras would build a Sequential model later
+    def from_config(
+        cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None
+    ) -> PipelineModel:
+        plain = keras.saving.deserialize_keras_object(
+            config["model"], custom_objects=custom_objects
+        )
+        # Keras would build a Sequential model later.
+        if not plain.built and isinstance(plain, keras.Sequential):
             plain.build(config["model"]["build_config"]["input_shape"])
-        ignored = {} if config["schedule"] in PLANS else {"microbatches": config["microbatches"]}  # saved even if never given
-        model = cls(plain, **{name: value for name, value in config.items() if name not in ("model", *ignored)})
+        # Saved even if never given.
+        ignored = {} if config["schedule"] in PLANS else {"microbatches": config["microbatches"]}
+        model = cls(
+            plain,
+            **{name: value for name, value in config.items() if name not in ("model", *ignored)},
+        )
         model.microbatches = ignored.get("microbatches", model.microbatches)
         return model
 
-    def make_train_function(self, force: bool = False) -> Callable[[Iterator[object]], dict[str, tf.Tensor]]:
+    def make_train_function(
+        self, force: bool = False
+    ) -> Callable[[Iterator[object]], dict[str, tf.Tensor]]:
         if getattr(self, "train_function", None) is not None and not force:
             return self.train_function
         if self.minibatches_under_way == 0:
             self._hidden.runner = None  # a callback wants the step to be traced again
-        self.train_function: Callable[[Iterator[object]], dict[str, tf.Tensor]] = self._train_on_next
+        self.train_function: Callable[[Iterator[object]], dict[str, tf.Tensor]] = (
+            self._train_on_next
+        )
         return self.train_function
 
     def _train_on_next(self, iterator: Iterator[object]) -> dict[str, tf.Tensor]:
         had_own_data = self._hidden.reader.has_own_data
         batches, is_last = self._hidden.reader.read(iterator, self.distribute_strategy)
-        if had_own_data != self._hidden.reader.has_own_data:  # the traced step shards its batches, or does not
+        # The traced step shards its batches, or does not.
+        if had_own_data != self._hidden.reader.has_own_data:
             self._hidden.runner = None
         runner = self._get_runner(batches[0])
         begin_steps(self, iterator)
@@ -266,7 +362,9 @@ class PipelineModel(keras.Model):
     tfdist_drain, tfdist_discard = drain, discard  # for the sync policy
 
     def tfdist_end_epoch(self) -> None:
-        """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an epoch ends."""
+        """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an
+        epoch ends.
+        """
         drain(self)
         self._hidden.iterator = None
         if self._hidden.owners is not None:
@@ -275,14 +373,17 @@ class PipelineModel(keras.Model):
     def _get_runner(self, batch: Batch) -> MicrobatchRunner | AsyncRunner:
         if self._hidden.runner is None:
             check_compatible(
-                runner_of(self.distribute_strategy).features, self.tfdist_features(), optimizer_features(self.optimizer)
+                runner_of(self.distribute_strategy).features,
+                self.tfdist_features(),
+                optimizer_features(self.optimizer),
             )
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
                 build(self.optimizer, list(self.model.trainable_variables))
             level = tf.get_logger().level
-            tf.get_logger().setLevel(logging.ERROR)  # it warns that a strategy is slow outside of a `tf.function`; this runs once
+            # It warns that a strategy is slow outside of a `tf.function`; this runs once.
+            tf.get_logger().setLevel(logging.ERROR)
             try:
                 with runner_of(self.distribute_strategy).weights.in_stages(self, False):
                     self.distribute_strategy.run(self._create_runner, args=(batch,))
@@ -297,4 +398,6 @@ class PipelineModel(keras.Model):
         if self.schedule in PLANS:
             self._hidden.runner = MicrobatchRunner(stages, self.microbatches, self.schedule)
         else:
-            self._hidden.runner = AsyncRunner(stages, self.optimizer, self.async_microbatches, self.schedule)
+            self._hidden.runner = AsyncRunner(
+                stages, self.optimizer, self.async_microbatches, self.schedule
+            )

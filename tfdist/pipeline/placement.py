@@ -19,7 +19,13 @@ from tfdist.step.runner import runner_of
 
 
 def place_stages(
-    model: keras.Model, starts: Sequence[int], devices: Sequence[str], owners: StageRanks | None, *, inline: bool, may_tie: bool
+    model: keras.Model,
+    starts: Sequence[int],
+    devices: Sequence[str],
+    owners: StageRanks | None,
+    *,
+    inline: bool,
+    may_tie: bool,
 ) -> tuple[keras.Model, Cut, list[int]]:
     """Returns a copy of the model, its cut, and the number of layers of each stage.
 
@@ -33,26 +39,44 @@ def place_stages(
         raise InvalidArgumentError(message, stages_of_rank_0=len(starts), stages=len(devices))
     calls = graph_of(model, inline=inline).calls
     sizes = [end - start for start, end in itertools.pairwise([*starts, len(calls)])]
-    # The stages of other ranks stay off this rank's devices, and so at first does a layer that spans devices.
+    # The stages of other ranks stay off this rank's devices, and so at first does a layer that
+    # spans devices.
     own = range(len(devices)) if owners is None else owners.stages(len(devices))
-    is_sharded = Feature.WEIGHT_SHARDING in weights.features  # then large variables are empty, and cannot be moved
-    homes = [device if k in own or is_sharded else "CPU:0" for k, device in enumerate(devices) for _ in range(sizes[k])]
+    # Then large variables are empty, and cannot be moved.
+    is_sharded = Feature.WEIGHT_SHARDING in weights.features
+    homes = [
+        device if k in own or is_sharded else "CPU:0"
+        for k, device in enumerate(devices)
+        for _ in range(sizes[k])
+    ]
     device_of: dict[str, str] = {}
     for call, home in zip(calls, homes, strict=True):
         if device_of.setdefault(call.outer, home) != home:
             device_of[call.outer] = "CPU:0"
-    # In the scope of a strategy with one replica a process, all variables would be on that replica's device.
-    copied = copy_on_devices(model, device_of, getattr(tf.distribute.get_strategy().extended, "placing_on", tf.device))
+    # In the scope of a strategy with one replica a process, all variables would be on that
+    # replica's device.
+    copied = copy_on_devices(
+        model, device_of, getattr(tf.distribute.get_strategy().extended, "placing_on", tf.device)
+    )
     found = cut(copied, starts, inline=inline, may_tie=may_tie)
-    first_use = {id(each): (each, devices[k]) for k in reversed(own) for each in found.parts[k].model.variables}
+    first_use = {
+        id(each): (each, devices[k])
+        for k in reversed(own)
+        for each in found.parts[k].model.variables
+    }
     for variable, device in first_use.values():
         if hasattr(variable, "assign"):  # Keras 2 lists lookup tables too
             move(variable, device)
     if owners is not None:
         for stage, part in enumerate(found.parts):
             if not part.model.trainable_variables:
-                message = "Each stage of a pipeline over ranks needs trainable weights: use fewer, or pass `balance` as a list."
-                raise UnsupportedError(message, stage=stage, layers=[layer.name for layer in part.model.layers])
+                message = (
+                    "Each stage of a pipeline over ranks needs trainable weights: use fewer, or "
+                    "pass `balance` as a list."
+                )
+                raise UnsupportedError(
+                    message, stage=stage, layers=[layer.name for layer in part.model.layers]
+                )
         owners.assign([part.model.variables for part in found.parts])
         weights.on_pipeline_created(model, copied)
     return copied, found, sizes

@@ -1,4 +1,6 @@
-"""Applies the preprocessor of a KerasHub task, which is no part of its graph, to the data of a pipeline."""
+"""Applies the preprocessor of a KerasHub task, which is no part of its graph, to the data of a
+pipeline.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,22 @@ _DATA = ("x", "y", "sample_weight")
 def add_preprocessing(pipeline: keras.Model, task: keras.Model) -> None:
     """Makes the methods of a pipeline that take data preprocess it, as those of the task do."""
     if hasattr(task, "preprocess_samples"):
-        for name in ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch"):
-            vars(pipeline)[name] = _preprocessing(getattr(pipeline, name), task, takes_batch=name.endswith("_on_batch"))
+        for name in (
+            "fit",
+            "evaluate",
+            "predict",
+            "train_on_batch",
+            "test_on_batch",
+            "predict_on_batch",
+        ):
+            vars(pipeline)[name] = _preprocessing(
+                getattr(pipeline, name), task, takes_batch=name.endswith("_on_batch")
+            )
 
 
-def _preprocessing(method: Callable[..., object], task: keras.Model, *, takes_batch: bool) -> Callable[..., object]:
+def _preprocessing(
+    method: Callable[..., object], task: keras.Model, *, takes_batch: bool
+) -> Callable[..., object]:
     @functools.wraps(method)
     def call(*args: object, **kwargs: object) -> object:
         if getattr(task, "preprocessor", None) is None or kwargs.get("_use_cached_eval_dataset"):
@@ -36,7 +49,9 @@ def _preprocessing(method: Callable[..., object], task: keras.Model, *, takes_ba
             data = tuple(given.pop(name, None) for name in _DATA)
             if takes_batch:
                 batch = keras.utils.unpack_x_y_sample_weight(task.preprocess_samples(*data))
-                given |= {name: each for name, each in zip(_DATA, batch, strict=True) if name in names}
+                given |= {
+                    name: each for name, each in zip(_DATA, batch, strict=True) if name in names
+                }
             else:
                 given["x"] = _dataset(task, data, given.pop("batch_size", None))
         return method(**given)
@@ -48,7 +63,9 @@ def _is_raw(task: keras.Model, x: object) -> bool:
     """Data with the keys of the model's inputs, such as "token_ids", has been preprocessed."""
     if isinstance(x, tf.data.Dataset):
         x = keras.utils.unpack_x_y_sample_weight(x.element_spec)[0]
-    return not (isinstance(x, Mapping) and isinstance(task.input, Mapping) and task.input.keys() <= x.keys())
+    return not (
+        isinstance(x, Mapping) and isinstance(task.input, Mapping) and task.input.keys() <= x.keys()
+    )
 
 
 def _dataset(task: keras.Model, data: tuple[object, ...], batch_size: object) -> tf.data.Dataset:
@@ -56,8 +73,15 @@ def _dataset(task: keras.Model, data: tuple[object, ...], batch_size: object) ->
     if isinstance(x, Iterator | keras.utils.Sequence) or (
         isinstance(x, tf.data.Dataset) and any(each is not None for each in data[1:])
     ):
-        message = "A task's preprocessor needs arrays, or one `tf.data.Dataset` with the labels; or set `preprocessor` to None."
-        raise UnsupportedError(message, preprocessor=type(task.preprocessor).__name__, x=type(x).__name__)
+        message = (
+            "A task's preprocessor needs arrays, or one `tf.data.Dataset` with the labels; or "
+            "set `preprocessor` to None."
+        )
+        raise UnsupportedError(
+            message, preprocessor=type(task.preprocessor).__name__, x=type(x).__name__
+        )
     if not isinstance(x, tf.data.Dataset):
         x = tf.data.Dataset.from_tensor_slices(data).batch(batch_size or 32)
-    return x.map(task.preprocess_samples, num_parallel_calls=tf.data.AUTOTUNE).prefetch(tf.data.AUTOTUNE)
+    return x.map(task.preprocess_samples, num_parallel_calls=tf.data.AUTOTUNE).prefetch(
+        tf.data.AUTOTUNE
+    )

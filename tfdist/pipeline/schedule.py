@@ -23,9 +23,11 @@ class Slot(NamedTuple):
 
 
 class Staleness(NamedTuple):
-    """How many updates of other minibatches land on each stage between its pass and the end of the minibatch, by stage.
+    """How many updates of other minibatches land on each stage between its pass and the end of the
+    minibatch, by stage.
 
-    A minibatch ends with the backward pass of stage 0: that is the moment whose weights every pass should use, the same for all.
+    A minibatch ends with the backward pass of stage 0: that is the moment whose weights every pass
+    should use, the same for all.
     """
 
     forward: tuple[int, ...]
@@ -33,7 +35,8 @@ class Staleness(NamedTuple):
 
 
 def gpipe(stages: int, minibatches: int) -> list[Slot]:
-    """GPipe: all forward passes of a batch's micro-batches, then all backward passes, then one update.
+    """GPipe: all forward passes of a batch's micro-batches, then all backward passes, then one
+    update.
 
     ```
     3 stages, 2 minibatches        clock  0   1   2   3   4   5   6   7
@@ -48,16 +51,22 @@ def gpipe(stages: int, minibatches: int) -> list[Slot]:
         stage 1   . F0 F1 B0 B1  .
 
     Reference:
-        Huang et al. 2018, arXiv 1811.06965, figure 2. There the backward passes come in the opposite order; the sum is the same.
+        Huang et al. 2018, arXiv 1811.06965, figure 2. There the backward passes come in the
+        opposite order; the sum is the same.
     """
     forward = [Slot(m + k, k, FORWARD, m) for m in range(minibatches) for k in range(stages)]
     start = minibatches + stages - 1
-    backward = [Slot(start + m + stages - 1 - k, k, BACKWARD, m) for m in range(minibatches) for k in range(stages)]
+    backward = [
+        Slot(start + m + stages - 1 - k, k, BACKWARD, m)
+        for m in range(minibatches)
+        for k in range(stages)
+    ]
     return sorted(forward + backward)
 
 
 def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
-    """Asynchronous 1F1B: each stage alternates a new minibatch's forward pass with an old one's backward pass and update.
+    """Asynchronous 1F1B: each stage alternates a new minibatch's forward pass with an old one's
+    backward pass and update.
 
     ```
     forward of minibatch i on stage k     at clock 2 i + k
@@ -71,7 +80,8 @@ def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
         stage 2   .  . F0 B0 F1 B1 F2 B2 F3 B3  .  .
 
     Reference:
-        Harlap et al. 2018 (PipeDream), arXiv 1806.03377, section 3.2; Chen, Yang and Cheng 2018 (SpecTrain), arXiv 1809.02839.
+        Harlap et al. 2018 (PipeDream), arXiv 1806.03377, section 3.2; Chen, Yang and Cheng 2018
+        (SpecTrain), arXiv 1809.02839.
     """
     slots = []
     for i in range(minibatches):
@@ -81,14 +91,15 @@ def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
 
 
 def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
-    """Synchronous 1F1B: passes alternate after enough forward passes to hide the communication; then one update.
+    """Synchronous 1F1B: passes alternate after enough forward passes to hide the communication;
+    then one update.
 
     ```
     stage k begins with 2 (N - k) - 1 forward passes        N: stages
     ```
 
-    At most that many micro-batches wait there for their backward pass, however many a batch has. With N - k of them, a stage
-    would need each gradient at the moment when the next stage has it.
+    At most that many micro-batches wait there for their backward pass, however many a batch has.
+    With N - k of them, a stage would need each gradient at the moment when the next stage has it.
 
     Example:
         >>> print(draw(eager_1f1b(2, 4)))
@@ -103,7 +114,9 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
     slots: list[Slot] = []
     while any(left):
         clock = slots[-1].clock + 1 if slots else 0
-        ready = [k for k, passes in enumerate(left) if passes and _needs(k, *passes[0], stages) <= done]
+        ready = [
+            k for k, passes in enumerate(left) if passes and _needs(k, *passes[0], stages) <= done
+        ]
         slots += [Slot(clock, k, *left[k].popleft()) for k in ready]
         done |= {slot[1:] for slot in slots[-len(ready) :]}
     return slots
@@ -125,16 +138,19 @@ def _needs(stage: int, direction: str, minibatch: int, stages: int) -> set[tuple
 
 
 def count_staleness(plan: Callable[[int, int], Sequence[Slot]], stages: int) -> Staleness:
-    """Counts, for a minibatch in the middle of many, the updates between each of its passes and its end.
+    """Counts, for a minibatch in the middle of many, the updates between each of its passes and its
+    end.
 
-    `plan` returns the slots for a number of stages and minibatches; each backward pass ends with an update of its stage.
+    `plan` returns the slots for a number of stages and minibatches; each backward pass ends with an
+    update of its stage.
 
     Example:
         >>> count_staleness(one_forward_one_backward, 4)
         Staleness(forward=(3, 2, 2, 1), backward=(0, 0, 1, 1))
 
     Reference:
-        Chen, Yang and Cheng 2018, arXiv 1809.02839, section 4: floor(k / 2) + N - k - 1 and floor(k / 2) for stage k of N.
+        Chen, Yang and Cheng 2018, arXiv 1809.02839, section 4: floor(k / 2) + N - k - 1 and floor(k
+        / 2) for stage k of N.
     """
     minibatch = 3 * stages
     slots = plan(stages, 2 * minibatch)
@@ -143,37 +159,59 @@ def count_staleness(plan: Callable[[int, int], Sequence[Slot]], stages: int) -> 
 
     def updates(stage: int, direction: str) -> int:
         start = clock_of[stage, direction, minibatch]
-        others = (s for s in slots if s.stage == stage and s.direction == BACKWARD and s.minibatch != minibatch)
+        others = (
+            s
+            for s in slots
+            if s.stage == stage and s.direction == BACKWARD and s.minibatch != minibatch
+        )
         return sum(start <= slot.clock <= end for slot in others)
 
-    return Staleness(*(tuple(updates(stage, direction) for stage in range(stages)) for direction in (FORWARD, BACKWARD)))
+    return Staleness(
+        *(
+            tuple(updates(stage, direction) for stage in range(stages))
+            for direction in (FORWARD, BACKWARD)
+        )
+    )
 
 
 @functools.cache
 def round_passes(stages: int) -> tuple[Slot, ...]:
-    """The passes of a round, which is two clocks of `one_forward_one_backward`, in an order in which each finds what it needs.
+    """The passes of a round, which is two clocks of `one_forward_one_backward`, in an order in
+    which each finds what it needs.
 
     ```
     clock 2 r        even stages forward, odd ones backward
     clock 2 r + 1    odd stages forward, even ones backward
     ```
 
-    They are given as those of minibatch 0: what was handed to the pipeline `clock // 2` rounds ago has this pass now.
+    They are given as those of minibatch 0: what was handed to the pipeline `clock // 2` rounds ago
+    has this pass now.
 
     Example:
         >>> [f"{slot.direction}{slot.stage} -{slot.clock // 2}" for slot in round_passes(2)]
         ['F0 -0', 'B1 -1', 'B0 -1', 'F1 -0']
     """
-    return tuple(sorted(one_forward_one_backward(stages, 1), key=lambda slot: (slot.clock % 2, slot.stage)))
+    return tuple(
+        sorted(one_forward_one_backward(stages, 1), key=lambda slot: (slot.clock % 2, slot.stage))
+    )
 
 
 def active_passes(stages: int, number: int, last: int | None) -> tuple[Slot, ...]:
-    """The passes of round `number` that have a minibatch; `last` is the final minibatch, once the pipeline drains."""
-    return tuple(slot for slot in round_passes(stages) if 0 <= number - slot.clock // 2 <= (number if last is None else last))
+    """The passes of round `number` that have a minibatch; `last` is the final minibatch, once the
+    pipeline drains.
+    """
+    return tuple(
+        slot
+        for slot in round_passes(stages)
+        if 0 <= number - slot.clock // 2 <= (number if last is None else last)
+    )
 
 
 class Pass(NamedTuple):
-    """A pass of an asynchronous schedule. Batches are counted from the first one of a step, so that steady steps are equal."""
+    """A pass of an asynchronous schedule.
+
+    Batches are counted from the first one of a step, so that steady steps are equal.
+    """
 
     stage: int
     direction: str
@@ -193,21 +231,41 @@ def batches_applied(stages: int, microbatches: int, stage: int, number: int) -> 
 
 
 @functools.cache
-def step_passes(stages: int, microbatches: int, entered: int, batches: int) -> tuple[tuple[Pass, ...], ...]:
-    """The rounds in which some batches follow `entered` others, one for each micro-batch; for 0 batches, those that drain.
+def step_passes(
+    stages: int, microbatches: int, entered: int, batches: int
+) -> tuple[tuple[Pass, ...], ...]:
+    """The rounds in which some batches follow `entered` others, one for each micro-batch; for 0
+    batches, those that drain.
 
     Reference:
-        Narayanan et al. 2021 (PipeDream-2BW), arXiv 2006.09503. Here a forward pass takes the newest weights.
+        Narayanan et al. 2021 (PipeDream-2BW), arXiv 2006.09503. Here a forward pass takes the
+        newest weights.
     """
 
     def describe(slot: Slot, number: int) -> Pass:
         batch, index = divmod(number, microbatches)
-        applied = batches_applied(stages, microbatches, slot.stage, number) if slot.direction == FORWARD else batch
-        return Pass(slot.stage, slot.direction, batch - entered, applied - entered, index + 1 == microbatches)
+        applied = (
+            batches_applied(stages, microbatches, slot.stage, number)
+            if slot.direction == FORWARD
+            else batch
+        )
+        return Pass(
+            slot.stage,
+            slot.direction,
+            batch - entered,
+            applied - entered,
+            index + 1 == microbatches,
+        )
 
     first = entered * microbatches
-    rounds, last = range(first, first + (batches * microbatches or stages - 1)), None if batches else first - 1
-    return tuple(tuple(describe(slot, r - slot.clock // 2) for slot in active_passes(stages, r, last)) for r in rounds)
+    rounds, last = (
+        range(first, first + (batches * microbatches or stages - 1)),
+        None if batches else first - 1,
+    )
+    return tuple(
+        tuple(describe(slot, r - slot.clock // 2) for slot in active_passes(stages, r, last))
+        for r in rounds
+    )
 
 
 def draw(slots: Iterable[Slot]) -> str:
@@ -216,5 +274,8 @@ def draw(slots: Iterable[Slot]) -> str:
     cells = {(slot.stage, slot.clock): f"{slot.direction}{slot.minibatch}" for slot in slots}
     width = max(map(len, cells.values()))
     stages, clocks = (1 + max(getattr(slot, name) for slot in slots) for name in ("stage", "clock"))
-    rows = (" ".join(cells.get((stage, clock), ".").rjust(width) for clock in range(clocks)) for stage in range(stages))
+    rows = (
+        " ".join(cells.get((stage, clock), ".").rjust(width) for clock in range(clocks))
+        for stage in range(stages)
+    )
     return "\n".join(f"stage {stage}  {row}" for stage, row in enumerate(rows))

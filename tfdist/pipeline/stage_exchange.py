@@ -13,26 +13,52 @@ from tfdist.step.runner import StepRunner
 class ReplicaExchange:
     """The `StageExchange` of one update of some variables, among the ranks that hold them."""
 
-    def __init__(self, runner: StepRunner, owners: StageRanks, variables: Sequence[tf.Variable]) -> None:
+    def __init__(
+        self, runner: StepRunner, owners: StageRanks, variables: Sequence[tf.Variable]
+    ) -> None:
         self._runner, self._owners, self._variables = runner, owners, list(map(unwrap, variables))
         self.size, self._reductions = 1 if runner.group.is_isolated else len(owners.pipelines), 0
 
     def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies stay equal."""
+        """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies
+        stay equal.
+        """
         pairs = zip(gradients, self._variables, strict=True)
-        others = {index: gradient for index, (gradient, variable) in enumerate(pairs) if not is_tied(variable)}
-        sharded = [index for index in others if placement_of(self._variables[index]).is_sharded and self._owners.reducer is None]
-        totals = {index: total for index in sharded if (total := self._reduce_scatter(index, others[index])) is not None}
+        others = {
+            index: gradient
+            for index, (gradient, variable) in enumerate(pairs)
+            if not is_tied(variable)
+        }
+        sharded = [
+            index
+            for index in others
+            if placement_of(self._variables[index]).is_sharded and self._owners.reducer is None
+        ]
+        totals = {
+            index: total
+            for index in sharded
+            if (total := self._reduce_scatter(index, others[index])) is not None
+        }
         whole = {index: gradient for index, gradient in others.items() if index not in totals}
         totals.update(zip(whole, self.exchange_dense(list(whole.values())), strict=True))
-        for index, variable in sorted(enumerate(self._variables), key=lambda item: item[1].tfdist_order):
+        for index, variable in sorted(
+            enumerate(self._variables), key=lambda item: item[1].tfdist_order
+        ):
             if index not in others:
                 with tf.control_dependencies(list(totals.values())):  # one order on all ranks
-                    (totals[index],) = self._runner.exchange_dense([gradients[index]], self._owners.tied[variable.tfdist_places])
-        sums, runner, step = [totals[index] for index in range(len(gradients))], self._runner, self._runner.context.step
+                    (totals[index],) = self._runner.exchange_dense(
+                        [gradients[index]], self._owners.tied[variable.tfdist_places]
+                    )
+        sums, runner, step = (
+            [totals[index] for index in range(len(gradients))],
+            self._runner,
+            self._runner.context.step,
+        )
         if not (runner.group.is_isolated and sums and step):
             return sums
-        found = runner.sync.exchange(sums, self._variables, None if step.is_accumulated else step.samples)
+        found = runner.sync.exchange(
+            sums, self._variables, None if step.is_accumulated else step.samples
+        )
         return sums if found is sums else runner.data_parallel.tie(self._variables, found)
 
     def _reduce_scatter(self, index: int, gradient: tf.Tensor) -> tf.Tensor | None:
@@ -55,13 +81,22 @@ class ReplicaExchange:
         lengths = tf.reshape(peers.all_gather(tf.shape(flat), "tfdist.stage.lengths"), [self.size])
         longest = tf.reduce_max(lengths)
         rows = tf.reshape(
-            peers.all_gather(tf.pad(flat, [[0, longest - tf.size(flat)]]), "tfdist.stage.sparse"), [self.size, longest]
+            peers.all_gather(tf.pad(flat, [[0, longest - tf.size(flat)]]), "tfdist.stage.sparse"),
+            [self.size, longest],
         )
-        return tf.reshape(tf.concat([rows[rank, : lengths[rank]] for rank in range(self.size)], 0), [-1, *selected.shape[1:]])
+        return tf.reshape(
+            tf.concat([rows[rank, : lengths[rank]] for rank in range(self.size)], 0),
+            [-1, *selected.shape[1:]],
+        )
 
     def clip(self, gradients: Sequence[tf.Tensor], norm: float) -> list[tf.Tensor]:
         pairs = zip(gradients, self._variables, strict=True)
         # Each stage that has a tied weight counts a part of it.
-        squares = tf.add_n([2 * tf.nn.l2_loss(tf.cast(each, tf.float32)) / len(variable.tfdist_places) for each, variable in pairs])
+        squares = tf.add_n(
+            [
+                2 * tf.nn.l2_loss(tf.cast(each, tf.float32)) / len(variable.tfdist_places)
+                for each, variable in pairs
+            ]
+        )
         (total,) = self._runner.exchange_dense([squares], self._owners.along)
         return list(tf.clip_by_global_norm(list(gradients), norm, use_norm=tf.sqrt(total))[0])

@@ -35,34 +35,63 @@ class StageFactors:
         runner: The strategy's.
         variables: Those of each stage of this rank.
         seen: The layers whose calls these stages record.
-        updates: The number of updates for each batch: 1, or in an asynchronous schedule one for each stage.
+        updates: The number of updates for each batch: 1, or in an asynchronous schedule one for
+            each stage.
     """
 
     def __init__(
-        self, factors: Factors, runner: StepRunner, variables: Mapping[int, Sequence[tf.Variable]], seen: set[int], updates: int
+        self,
+        factors: Factors,
+        runner: StepRunner,
+        variables: Mapping[int, Sequence[tf.Variable]],
+        seen: set[int],
+        updates: int,
     ) -> None:
         self._factors, self._runner, self._updates = factors, runner, updates
         self._kernels = factors.kernels
         self._owners = runner.updater if isinstance(runner.updater, StageRanks) else None
         if self._owners is not None and self._kernels:
-            flags = self._owners.along.all_gather(tf.constant([float(i in seen) for i in self._kernels]), "tfdist.stage.layers")
-            seen = {index for index, flag in zip(itertools.cycle(self._kernels), flags.numpy()) if flag}
+            flags = self._owners.along.all_gather(
+                tf.constant([float(i in seen) for i in self._kernels]), "tfdist.stage.layers"
+            )
+            seen = {
+                index for index, flag in zip(itertools.cycle(self._kernels), flags.numpy()) if flag
+            }
         held = {k: {id(unwrap(variable)) for variable in each} for k, each in variables.items()}
-        self._layers = {k: [index for index in sorted(seen) if id(self._kernels[index]) in held[k]] for k in held}
+        self._layers = {
+            k: [index for index in sorted(seen) if id(self._kernels[index]) in held[k]]
+            for k in held
+        }
         self._seen = seen
 
-    def add(self, k: int, calls: LayerCalls, samples: tf.Tensor, back: Backward, earlier: Sums | None = None) -> Sums:
+    def add(
+        self,
+        k: int,
+        calls: LayerCalls,
+        samples: tf.Tensor,
+        back: Backward,
+        earlier: Sums | None = None,
+    ) -> Sums:
         """Adds a micro-batch of stage k, if factors are due."""
 
         def terms(calls: LayerCalls) -> _ByLayer:
-            return {index: self._factors.sums(index, calls.get(index, ()), back["scale"]) for index in self._layers[k]}
+            return {
+                index: self._factors.sums(index, calls.get(index, ()), back["scale"])
+                for index in self._layers[k]
+            }
 
         layers = before = terms({}) if earlier is None else earlier.layers
         counts = back["share"] > 0  # not once this pipeline's data has ended
         if before:
             is_due = counts & self._is_due(before)
-            layers = tf.cond(is_due, lambda: tf.nest.map_structure(tf.add, before, terms(calls)), lambda: before)
-        return Sums(layers, tf.where(counts, tf.cast(samples, tf.float32), 0.0) + (0.0 if earlier is None else earlier.samples))
+            layers = tf.cond(
+                is_due, lambda: tf.nest.map_structure(tf.add, before, terms(calls)), lambda: before
+            )
+        return Sums(
+            layers,
+            tf.where(counts, tf.cast(samples, tf.float32), 0.0)
+            + (0.0 if earlier is None else earlier.samples),
+        )
 
     def updating(self, stages: Mapping[int, Sums]) -> AbstractContextManager[None]:
         """The context in which the optimizer updates some stages."""
@@ -72,38 +101,81 @@ class StageFactors:
         sums = local = Sums(layers, stages[min(stages)].samples)
         if owners is None:
             return self._factors.using(FactorSums(*sums, layers, self._sum_products))
-        if layers:  # outside of the optimizer: TensorFlow orders a branch among the stage's messages only if it uses no variable
-            sums = tf.cond(self._is_due(layers), functools.partial(self._all_reduce, owners, local), lambda: local)
+        # Outside of the optimizer: TensorFlow orders a branch among the stage's messages only if it
+        # uses no variable.
+        if layers:
+            sums = tf.cond(
+                self._is_due(layers),
+                functools.partial(self._all_reduce, owners, local),
+                lambda: local,
+            )
         # Step counts are replicated, so each rank also advances those of the others.
-        others = self._seen.difference(*self._layers.values()) if min(self._layers) in stages else ()
-        owned = [index for index in layers if self._runner.group.global_world.rank in self._kernels[index].tfdist_updaters]
+        others = (
+            self._seen.difference(*self._layers.values()) if min(self._layers) in stages else ()
+        )
+        owned = [
+            index
+            for index in layers
+            if self._runner.group.global_world.rank in self._kernels[index].tfdist_updaters
+        ]
         place = None if owners.is_sharded and owners.shards.rank else owners.place
-        uncounted = [index for index in owned if is_tied(self._kernels[index]) and self._kernels[index].tfdist_owner != place]
-        return self._factors.using(FactorSums(*sums, {*layers, *others}, self._sum_products, owned, uncounted))
+        uncounted = [
+            index
+            for index in owned
+            if is_tied(self._kernels[index]) and self._kernels[index].tfdist_owner != place
+        ]
+        return self._factors.using(
+            FactorSums(*sums, {*layers, *others}, self._sum_products, owned, uncounted)
+        )
 
     def _is_due(self, layers: Collection[int]) -> tf.Tensor:
         return self._factors.is_due(self._seen if self._updates == 1 else layers)
 
     def _all_reduce(self, owners: StageRanks, sums: Sums) -> Sums:
-        untied = Sums({index: terms for index, terms in sums.layers.items() if not is_tied(self._kernels[index])}, sums.samples)
-        totals: Sums = tf.nest.pack_sequence_as(untied, owners.all_reduce_over_pipelines(tf.nest.flatten(untied)))
+        untied = Sums(
+            {
+                index: terms
+                for index, terms in sums.layers.items()
+                if not is_tied(self._kernels[index])
+            },
+            sums.samples,
+        )
+        totals: Sums = tf.nest.pack_sequence_as(
+            untied, owners.all_reduce_over_pipelines(tf.nest.flatten(untied))
+        )
         for index in sorted(sums.layers.keys() - untied.layers.keys()):
-            totals.layers[index] = self._runner.exchange_dense(sums.layers[index], owners.tied[self._kernels[index].tfdist_places])
+            totals.layers[index] = self._runner.exchange_dense(
+                sums.layers[index], owners.tied[self._kernels[index].tfdist_places]
+            )
         return totals
 
     def _sum_products(self, product: tf.Tensor) -> tf.Tensor:
-        """Stages that update separately get equal parts of `kl_clip`, so the bound holds for their sum."""
+        """Stages that update separately get equal parts of `kl_clip`, so the bound holds for their
+        sum.
+        """
         if (owners := self._owners) is None:
             return self._runner.updater.sum_over_owners(product) * self._updates
-        for ranks, is_needed in ((owners.shards, owners.is_sharded), (owners.along, self._updates == 1)):
+        for ranks, is_needed in (
+            (owners.shards, owners.is_sharded),
+            (owners.along, self._updates == 1),
+        ):
             if is_needed:
-                product = tf.reduce_sum(ranks.all_gather(tf.reshape(product, [1]), "tfdist.stage.products"))
+                product = tf.reduce_sum(
+                    ranks.all_gather(tf.reshape(product, [1]), "tfdist.stage.products")
+                )
         return product * self._updates
 
 
 def shard_by_layer(model: keras.Model) -> None:
-    """Has the ranks that update a kernel update its bias too, since K-FAC preconditions them as one matrix."""
+    """Has the ranks that update a kernel update its bias too, since K-FAC preconditions them as one
+    matrix.
+    """
     for layer in model._flatten_layers():
-        if isinstance(layer, keras.layers.Dense | keras.layers.Conv2D) and getattr(layer, "bias", None) is not None:
-            kernel = layer._kernel if "_kernel" in vars(layer) else getattr(layer, "kernel", layer.bias)
+        if (
+            isinstance(layer, keras.layers.Dense | keras.layers.Conv2D)
+            and getattr(layer, "bias", None) is not None
+        ):
+            kernel = (
+                layer._kernel if "_kernel" in vars(layer) else getattr(layer, "kernel", layer.bias)
+            )
             unwrap(layer.bias).tfdist_updaters = unwrap(kernel).tfdist_updaters

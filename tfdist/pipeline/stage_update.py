@@ -28,11 +28,26 @@ from tfdist.step.runner import runner_of
 _MAX_REDUCTIONS = 1000  # of a stage's update
 
 
-def update_stage(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks | None, stage: int | None) -> None:
-    """Reduces and applies gradients, some of which may be None; `stage` is the first of the stages, or None for all."""
-    variables, step = [variable for _, variable in pairs], runner_of(tf.distribute.get_strategy()).context.step
-    if owners is not None:  # other ranks wait for the gradient of a tied weight; the all-reduce would overwrite constant zeros
-        pairs = [(tf.minimum(tf.abs(unwrap(v)), 0) if g is None and is_tied(v) else g, v) for g, v in pairs]
+def update_stage(
+    optimizer: keras.optimizers.Optimizer,
+    pairs: Pairs,
+    owners: StageRanks | None,
+    stage: int | None,
+) -> None:
+    """Reduces and applies gradients, some of which may be None; `stage` is the first of the stages,
+    or None for all.
+    """
+    variables, step = (
+        [variable for _, variable in pairs],
+        runner_of(tf.distribute.get_strategy()).context.step,
+    )
+    # Other ranks wait for the gradient of a tied weight; the all-reduce would overwrite constant
+    # zeros.
+    if owners is not None:
+        pairs = [
+            (tf.minimum(tf.abs(unwrap(v)), 0) if g is None and is_tied(v) else g, v)
+            for g, v in pairs
+        ]
     pairs = [(gradient, variable) for gradient, variable in pairs if gradient is not None]
     with contextlib.ExitStack() as stack:
         for inner in leaves(optimizer) if KERAS_3 and stage is not None else ():
@@ -43,16 +58,27 @@ def update_stage(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: St
             _update_over_ranks(optimizer, pairs, owners)
         elif pairs:
             if step is not None and stage is not None:
-                # Compression finds its residuals by this number, and a pipeline that fills or drains updates only some stages.
+                # Compression finds its residuals by this number, and a pipeline that fills or
+                # drains updates only some stages.
                 stack.enter_context(step.having(num_reductions=_MAX_REDUCTIONS * (stage + 1)))
             optimizer.apply_gradients(pairs)
 
 
-def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks) -> None:
+def _update_over_ranks(
+    optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks
+) -> None:
     runner, variables = runner_of(tf.distribute.get_strategy()), [variable for _, variable in pairs]
-    exchange, is_local = ReplicaExchange(runner, owners, variables), any(map(wants_local, nested(optimizer)))
-    if not pairs and (is_local or {Feature.GLOBAL_CLIPPING, Feature.KFAC} & optimizer_features(optimizer).keys()):
-        message = "With this optimizer, each rank of a pipeline needs a weight that has a gradient: change `balance`."
+    exchange, is_local = (
+        ReplicaExchange(runner, owners, variables),
+        any(map(wants_local, nested(optimizer))),
+    )
+    if not pairs and (
+        is_local or {Feature.GLOBAL_CLIPPING, Feature.KFAC} & optimizer_features(optimizer).keys()
+    ):
+        message = (
+            "With this optimizer, each rank of a pipeline needs a weight that has a gradient: "
+            "change `balance`."
+        )
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, rank=runner.group.rank)
     if owners.is_sharded:
         hook_updates(optimizer, reduces_to_owners=False)
@@ -62,33 +88,55 @@ def _update_over_ranks(optimizer: keras.optimizers.Optimizer, pairs: Pairs, owne
             if getattr(inner, "global_clipnorm", None):
                 stack.enter_context(_having(inner, _clipping(inner, exchange)))
         # Zero if this pipeline's data has ended.
-        gradients, is_isolated = [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs], runner.group.is_isolated
+        gradients, is_isolated = (
+            [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs],
+            runner.group.is_isolated,
+        )
         if is_local:
             gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
-            with runner.context.having_share(tf.constant(1 / exchange.size)):  # of the noise that a callback may add
+            # Of the noise that a callback may add.
+            with runner.context.having_share(tf.constant(1 / exchange.size)):
                 optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return
         if is_isolated and KERAS_3:  # the sync policy may delay the gradients or add to them
             gradients = rescale(optimizer, gradients, loss_scale(optimizer))
-        totals = tf.distribute.get_replica_context().merge_call(lambda _: exchange.exchange(gradients))
-        totals = _spread_overflow(optimizer, rescale(optimizer, totals) if is_isolated else totals, owners)
+        totals = tf.distribute.get_replica_context().merge_call(
+            lambda _: exchange.exchange(gradients)
+        )
+        totals = _spread_overflow(
+            optimizer, rescale(optimizer, totals) if is_isolated else totals, owners
+        )
         if pairs:
             apply_reduced(optimizer, totals, variables)
 
 
-def _spread_overflow(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], owners: StageRanks) -> list[tf.Tensor]:
-    """With loss scaling, makes the gradients NaN if those of any stage have overflowed, so that all skip the step."""
+def _spread_overflow(
+    optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], owners: StageRanks
+) -> list[tf.Tensor]:
+    """With loss scaling, makes the gradients NaN if those of any stage have overflowed, so that all
+    skip the step.
+    """
     if not hasattr(optimizer, "dynamic_growth_steps"):
         return gradients
     runner, context = runner_of(tf.distribute.get_strategy()), tf.distribute.get_replica_context()
-    own = tf.cast(~tf.reduce_all([tf.reduce_all(tf.math.is_finite(each)) for each in gradients]), tf.float32)
-    flags = owners.along.all_gather(own[None], "tfdist.stage.flag") if runner.group.is_isolated else context.all_reduce("SUM", own)
+    own = tf.cast(
+        ~tf.reduce_all([tf.reduce_all(tf.math.is_finite(each)) for each in gradients]), tf.float32
+    )
+    flags = (
+        owners.along.all_gather(own[None], "tfdist.stage.flag")
+        if runner.group.is_isolated
+        else context.all_reduce("SUM", own)
+    )
     factor = tf.where(tf.reduce_sum(flags) > 0, math.nan, 1.0)
     return [each * tf.cast(factor, each.dtype) for each in gradients]
 
 
-def _narrowed(inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]) -> dict[str, object]:
-    """Attributes that keep Keras 3 from averaging the weights, and resetting the accumulators, of other stages."""
+def _narrowed(
+    inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
+) -> dict[str, object]:
+    """Attributes that keep Keras 3 from averaging the weights, and resetting the accumulators, of
+    other stages.
+    """
 
     def reset() -> None:
         for variable in variables:
@@ -97,7 +145,10 @@ def _narrowed(inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable
 
     found: dict[str, object] = {"_backend_reset_gradient_accumulators": reset}
     if inner.use_ema:
-        averages = [inner._model_variables_moving_average[index_of(inner, variable)] for variable in variables]
+        averages = [
+            inner._model_variables_moving_average[index_of(inner, variable)]
+            for variable in variables
+        ]
         found |= {"_trainable_variables": variables, "_model_variables_moving_average": averages}
     return found
 
@@ -109,7 +160,10 @@ def _clipping(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange) -> d
         gradients, variables = zip(*pairs, strict=True)
         return list(zip(exchange.clip(gradients, inner.global_clipnorm), variables, strict=True))
 
-    return {"_clip_gradients": functools.partial(exchange.clip, norm=inner.global_clipnorm), "_global_clipnorm_fn": clip_pairs}
+    return {
+        "_clip_gradients": functools.partial(exchange.clip, norm=inner.global_clipnorm),
+        "_global_clipnorm_fn": clip_pairs,
+    }
 
 
 @contextlib.contextmanager

@@ -40,8 +40,9 @@ _log = logging.getLogger(__name__)
 class Stages:
     """The stages of a compiled `PipelineModel`, whose passes are traced into a `tf.function`.
 
-    Under a strategy, either each rank has all stages and a shard of each minibatch, and its optimizer all-reduces the gradients;
-    or each rank of a pipeline has some stages, which work on the pipeline's shard.
+    Under a strategy, either each rank has all stages and a shard of each minibatch, and its
+    optimizer all-reduces the gradients; or each rank of a pipeline has some stages, which work on
+    the pipeline's shard.
 
     Attributes:
         own: The stages of this process.
@@ -51,46 +52,96 @@ class Stages:
 
     def __init__(self, model: keras.Model) -> None:
         self._model, self._strategy = model, model.distribute_strategy
-        self._replicas, self._runner = int(self._strategy.num_replicas_in_sync), runner_of(self._strategy)
+        self._replicas, self._runner = (
+            int(self._strategy.num_replicas_in_sync),
+            runner_of(self._strategy),
+        )
         self._cut: Cut = model._hidden.cut
         self._owners: StageRanks | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
-        self.neighbors: Any = None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
+        self.neighbors: Any = (
+            None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
+        )
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
-        factors = next((each._microbatch_factors() for each in nested(model.optimizer) if hasattr(each, "sees_layers")), None)
-        self._compiled = {k: self._compile(k, model._hidden.devices[k], model._hidden.jit, factors) for k in self.own}
+        factors = next(
+            (
+                each._microbatch_factors()
+                for each in nested(model.optimizer)
+                if hasattr(each, "sees_layers")
+            ),
+            None,
+        )
+        self._compiled = {
+            k: self._compile(k, model._hidden.devices[k], model._hidden.jit, factors)
+            for k in self.own
+        }
         seen = {layer for stage in self._compiled.values() for layer in stage.calls}
         updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
-        self.factors = None if factors is None else StageFactors(factors, self._runner, self.variables, seen, updates)
+        self.factors = (
+            None
+            if factors is None
+            else StageFactors(factors, self._runner, self.variables, seen, updates)
+        )
         self._like: object = None
         self.weights = self._runner.weights
         self._has_own_data: bool = model._hidden.reader.has_own_data
-        # Such data may leave a micro-batch empty, which makes the statistics and gradients of these stages NaN.
+        # Such data may leave a micro-batch empty, which makes the statistics and gradients of these
+        # stages NaN.
         may_be_empty = self._has_own_data or self._runner.sync.has_client_data
-        self._masked = {k for k, part in enumerate(self._cut.parts) if may_be_empty and _normalizations(part.model)}
+        self._masked = {
+            k
+            for k, part in enumerate(self._cut.parts)
+            if may_be_empty and _normalizations(part.model)
+        }
         layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
-        tables = [layer.name for layer in layers if isinstance(layer, keras.layers.Embedding) and layer.trainable_weights]
+        tables = [
+            layer.name
+            for layer in layers
+            if isinstance(layer, keras.layers.Embedding) and layer.trainable_weights
+        ]
         if tables and getattr(self._strategy, "is_chief", True) and not may_merge_slices(model):
             _log.warning(
-                "A pipeline sums the gradients of a repeated embedding index before the optimizer clips or squares them. Plain "
-                "Keras may do so afterwards, and then gives other weights. Received: layers=%s",
+                "A pipeline sums the gradients of a repeated embedding index before the "
+                "optimizer clips or squares them. Plain Keras may do so afterwards, and then "
+                "gives other weights. Received: layers=%s",
                 tables,
             )
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
-        jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit  # which compiles the passes once it has added gathers
-        with_xla = functools.partial(run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback)
-        return CompiledStage(self._cut, stage, device, self._model.recompute, with_xla if jit else lambda run: run(), factors)
+        # Which compiles the passes once it has added gathers.
+        jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit
+        with_xla = functools.partial(
+            run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback
+        )
+        return CompiledStage(
+            self._cut,
+            stage,
+            device,
+            self._model.recompute,
+            with_xla if jit else lambda run: run(),
+            factors,
+        )
 
     def __len__(self) -> int:
         return len(self._cut.parts)
 
     def order(self, plan: Callable[[int, int], Sequence[Slot]], minibatches: int) -> list[Slot]:
-        """This process's passes of a batch. A rank runs all its stages in a row, since other ranks wait for the last."""
+        """This process's passes of a batch.
+
+        A rank runs all its stages in a row, since other ranks wait for the last.
+        """
         if self._owners is None:
             return list(plan(len(self), minibatches))
-        mine = [slot for slot in plan(len(self) // len(self.own), minibatches) if slot.stage == self._owners.place]
-        return [slot._replace(stage=k) for slot in mine for k in (self.own if slot.direction == FORWARD else reversed(self.own))]
+        mine = [
+            slot
+            for slot in plan(len(self) // len(self.own), minibatches)
+            if slot.stage == self._owners.place
+        ]
+        return [
+            slot._replace(stage=k)
+            for slot in mine
+            for k in (self.own if slot.direction == FORWARD else reversed(self.own))
+        ]
 
     def device(self, k: int) -> AbstractContextManager[None]:
         return tf.device(self._compiled[k].device)
@@ -107,15 +158,30 @@ class Stages:
         self._like = _map(spec_of, targets)
         tensors = dict(zip(self._cut.inputs, inputs_of(self._model.model, batch[0]), strict=True))
         share, part = (tf.convert_to_tensor(each, tf.float32) for each in (share, part))
-        return {"tensors": tensors, "targets": targets, "loss": tf.zeros([]), "share": share, "part": part}
+        return {
+            "tensors": tensors,
+            "targets": targets,
+            "loss": tf.zeros([]),
+            "share": share,
+            "part": part,
+        }
 
-    def forward(self, k: int, minibatch: Minibatch, weights: Sequence[tf.Tensor]) -> tuple[Minibatch, list[tf.Tensor]]:
+    def forward(
+        self, k: int, minibatch: Minibatch, weights: Sequence[tf.Tensor]
+    ) -> tuple[Minibatch, list[tf.Tensor]]:
         """Returns the minibatch after stage k, and the tensors saved for its backward pass."""
         part, tensors = self._cut.parts[k], minibatch["tensors"]
-        before = [(variable, variable.read_value()) for variable in self._compiled[k].statistics if k in self._masked]
+        before = [
+            (variable, variable.read_value())
+            for variable in self._compiled[k].statistics
+            if k in self._masked
+        ]
         outputs, loss, saved = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
         for variable, value in before:
-            variable.assign(tf.where(minibatch["share"] * minibatch["part"] > 0, variable.read_value(), value), read_value=False)
+            variable.assign(
+                tf.where(minibatch["share"] * minibatch["part"] > 0, variable.read_value(), value),
+                read_value=False,
+            )
         later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))
         return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, saved
 
@@ -135,25 +201,45 @@ class Stages:
                 loss = loss_of(self._model, outputs, y, sample_weight, minibatch["loss"])
                 scaled = tf.cast(loss, tf.float32) * scale * minibatch["part"]
             update_metrics(self._model, loss, outputs, y, sample_weight)
-        gradients = tape.gradient(scaled, floats, unconnected_gradients=tf.UnconnectedGradients.ZERO)
-        return {"tensors": gradients, "share": minibatch["share"] * scale * minibatch["part"], "scale": scale}
+        gradients = tape.gradient(
+            scaled, floats, unconnected_gradients=tf.UnconnectedGradients.ZERO
+        )
+        return {
+            "tensors": gradients,
+            "share": minibatch["share"] * scale * minibatch["part"],
+            "scale": scale,
+        }
 
     def update_metrics_empty(self) -> None:
-        """Updates the metrics with no samples, on a rank without the last stage: all ranks must join their all-reduce."""
+        """Updates the metrics with no samples, on a rank without the last stage: all ranks must
+        join their all-reduce.
+        """
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
         labels: tf.Tensor | dict[str, tf.Tensor] = targets[0]
         names, outputs = self._model.output_names, {}
         is_by_name = isinstance(labels, dict) and labels.keys() <= set(names)
         is_by_name = is_by_name and not isinstance(outputs_like(self._model.model, names), dict)
         for output, label in zip(
-            self._cut.outputs, itertools.cycle(map(labels.get, names) if is_by_name else tf.nest.flatten(labels))
+            self._cut.outputs,
+            itertools.cycle(map(labels.get, names) if is_by_name else tf.nest.flatten(labels)),
         ):
-            lengths = dict(enumerate(() if label is None else label.shape))  # for those that the model leaves unknown
+            # For those that the model leaves unknown.
+            lengths = dict(enumerate(() if label is None else label.shape))
             for i in (output, self._cut.output_masks.get(output, output)):
-                shape = [size or lengths.get(axis) for axis, size in enumerate(self._cut.specs[i].shape)]
-                outputs[i] = hide_batch_size(empty_like(tf.TensorSpec(shape, self._cut.specs[i].dtype)))
+                shape = [
+                    size or lengths.get(axis) for axis, size in enumerate(self._cut.specs[i].shape)
+                ]
+                outputs[i] = hide_batch_size(
+                    empty_like(tf.TensorSpec(shape, self._cut.specs[i].dtype))
+                )
         self.loss_gradients(
-            {"tensors": outputs, "targets": targets, "loss": tf.zeros([]), "share": tf.zeros([]), "part": tf.ones([])}
+            {
+                "tensors": outputs,
+                "targets": targets,
+                "loss": tf.zeros([]),
+                "share": tf.zeros([]),
+                "part": tf.ones([]),
+            }
         )
 
     def loss_gradients_together(self, pieces: Sequence[Minibatch]) -> list[Backward]:
@@ -161,20 +247,31 @@ class Stages:
         if len(pieces) == 1:
             return [self.loss_gradients(pieces[0])]
         samples = [{"tensors": piece["tensors"], "targets": piece["targets"]} for piece in pieces]
-        joined: Minibatch = tf.nest.map_structure(lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *samples)
+        joined: Minibatch = tf.nest.map_structure(
+            lambda *parts: None if parts[0] is None else tf.concat(parts, 0), *samples
+        )
         loss = tf.add_n([tf.math.multiply_no_nan(piece["loss"], piece["part"]) for piece in pieces])
         back = self.loss_gradients({**pieces[0], **joined, "loss": loss, "part": tf.ones([])})
         sizes = {i: [tf.shape(piece["tensors"][i])[0] for piece in pieces] for i in back["tensors"]}
-        divided = {i: tf.split(gradient, tf.stack(sizes[i]), num=len(pieces)) for i, gradient in back["tensors"].items()}
+        divided = {
+            i: tf.split(gradient, tf.stack(sizes[i]), num=len(pieces))
+            for i, gradient in back["tensors"].items()
+        }
         return [
-            {**back, "tensors": {i: parts[m] for i, parts in divided.items()}, "share": back["share"] * piece["part"]}
+            {
+                **back,
+                "tensors": {i: parts[m] for i, parts in divided.items()},
+                "share": back["share"] * piece["part"],
+            }
             for m, piece in enumerate(pieces)
         ]
 
     def backward(
         self, k: int, back: Backward, saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
     ) -> tuple[Backward, list[tf.Tensor | None], LayerCalls]:
-        """Returns the gradients for the previous stage, those of stage k's variables, and what K-FAC needs."""
+        """Returns the gradients for the previous stage, those of stage k's variables, and what
+        K-FAC needs.
+        """
         part, made = self._cut.parts[k], back["tensors"]
         given = [made[i] for i in part.gives if i in made]
         inputs, gradients, calls = self._compiled[k].backward(given, saved, weights, back["share"])
@@ -185,27 +282,58 @@ class Stages:
         with self.device(k):
             gradients = rescale(self._model.optimizer, gradients, back["scale"])
             if k in self._masked:
-                gradients = [None if g is None else tf.where(back["share"] > 0, g, tf.zeros([], g.dtype)) for g in gradients]
+                gradients = [
+                    None if g is None else tf.where(back["share"] > 0, g, tf.zeros([], g.dtype))
+                    for g in gradients
+                ]
         return {**back, "tensors": earlier}, gradients, calls
 
-    def apply(self, stages: Sequence[int], gradients: list[tf.Tensor | None], before: Callable[[], None] = lambda: None) -> None:
-        """Updates some stages, given the gradients of their variables in order; `before` sets the optimizer's counters."""
-        variables, totals = [each for k in stages for each in self.variables[k]], dict[int, tf.Tensor]()
+    def apply(
+        self,
+        stages: Sequence[int],
+        gradients: list[tf.Tensor | None],
+        before: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Updates some stages, given the gradients of their variables in order; `before` sets the
+        optimizer's counters.
+        """
+        variables, totals = (
+            [each for k in stages for each in self.variables[k]],
+            dict[int, tf.Tensor](),
+        )
         if not variables:
             return
-        for variable, gradient in zip(variables, rescale(self._model.optimizer, gradients), strict=True):
+        for variable, gradient in zip(
+            variables, rescale(self._model.optimizer, gradients), strict=True
+        ):
             if gradient is not None:  # a tied weight has one from each of its stages
-                totals[id(variable)] = totals[id(variable)] + gradient if id(variable) in totals else gradient
+                totals[id(variable)] = (
+                    totals[id(variable)] + gradient if id(variable) in totals else gradient
+                )
         before()
-        pairs = list({id(variable): (totals.get(id(variable)), variable) for variable in variables}.values())
-        update_stage(self._model.optimizer, pairs, self._owners, None if len(stages) == len(self) else stages[0])
+        pairs = list(
+            {id(variable): (totals.get(id(variable)), variable) for variable in variables}.values()
+        )
+        update_stage(
+            self._model.optimizer,
+            pairs,
+            self._owners,
+            None if len(stages) == len(self) else stages[0],
+        )
 
     def run(self, fn: Callable[[], _Result]) -> _Result:
         """Runs a function as a step of the model's strategy, if it has one."""
         with self.weights.in_stages(self._model, self._model._hidden.jit):
             return self._strategy.run(fn) if self._model.has_strategy else fn()
 
-    def check_batch_size(self, batch: Batch, microbatches: int = 1, *, are_equal: bool = False, name: str = "microbatches") -> None:
+    def check_batch_size(
+        self,
+        batch: Batch,
+        microbatches: int = 1,
+        *,
+        are_equal: bool = False,
+        name: str = "microbatches",
+    ) -> None:
         """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         if self._has_own_data:  # whose last batches may have any size
@@ -215,19 +343,27 @@ class Stages:
         are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
         if samples % pieces if are_equal else 1 < pieces > samples:
             raise InvalidArgumentError(
-                f"Micro-batches must {'be of equal size' if are_equal else 'not be empty'}: change `{name}` or the batch size, "
-                "or drop the last batch with `drop_remainder=True`.",
+                f"Micro-batches must {'be of equal size' if are_equal else 'not be empty'}: "
+                f"change `{name}` or the batch size, or drop the last batch with "
+                "`drop_remainder=True`.",
                 batch_size=samples,
                 **{name: microbatches},
                 pipelines=pipelines,
             )
 
     def check_statistics(self, batch: Batch) -> None:
-        """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use `unless_empty`."""
-        if not tf.nest.flatten(batch[0])[0].shape[0] and not self._masked and (names := _normalizations(self._model)):
+        """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use
+        `unless_empty`.
+        """
+        if (
+            not tf.nest.flatten(batch[0])[0].shape[0]
+            and not self._masked
+            and (names := _normalizations(self._model))
+        ):
             raise InvalidArgumentError(
-                "Batch normalization in an asynchronous pipeline needs a sample for each rank: drop the last batch with "
-                "`drop_remainder=True`, or use `repeat()` and `steps_per_epoch`.",
+                "Batch normalization in an asynchronous pipeline needs a sample for each rank: "
+                "drop the last batch with `drop_remainder=True`, or use `repeat()` and "
+                "`steps_per_epoch`.",
                 layer=names[0],
                 local_batch_size=0,
             )
@@ -240,7 +376,8 @@ class Stages:
             if not self._runner.group.is_isolated:
                 return shards
             batches = [batch for batch, _ in shards]
-        if self._runner.group.is_isolated and (step := self._runner.context.step):  # a local step, which has one batch
+        # A local step, which has one batch.
+        if self._runner.group.is_isolated and (step := self._runner.context.step):
             step.samples = samples = count_samples(batches[0])
             self._runner.sync.record_samples(samples)
             return [(batches[0], tf.cast(samples > 0, tf.float32))]
@@ -250,12 +387,19 @@ class Stages:
         if self._owners is None:
             (totals,) = self._all_reduce([mine])
         else:  # a subgroup's all-reduce would overwrite the counts
-            totals = tf.reduce_sum(tf.reshape(self._owners.peers.all_gather(mine, "tfdist.stage.samples"), [-1, len(batches)]), 0)
+            totals = tf.reduce_sum(
+                tf.reshape(
+                    self._owners.peers.all_gather(mine, "tfdist.stage.samples"), [-1, len(batches)]
+                ),
+                0,
+            )
         return list(zip(batches, tf.unstack(tf.math.divide_no_nan(mine, totals)), strict=True))
 
     @contextmanager
     def unless_empty(self, share: tf.Tensor) -> Iterator[None]:
-        """In here a shard without samples, whose batch statistics are NaN, has zero gradients and changes no statistics."""
+        """In here a shard without samples, whose batch statistics are NaN, has zero gradients and
+        changes no statistics.
+        """
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         if (self._owners is not None and not self._has_own_data) or not variables:
             yield
@@ -267,7 +411,9 @@ class Stages:
             variable.assign(tf.where(share > 0, variable.read_value(), value), read_value=False)
 
     def average_statistics(self) -> None:
-        """Averages the layers' statistics, such as those of batch normalization, over all pipelines."""
+        """Averages the layers' statistics, such as those of batch normalization, over all
+        pipelines.
+        """
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
         if pipelines == 1 or not variables or self._runner.group.is_isolated:
@@ -279,7 +425,9 @@ class Stages:
     def _all_reduce(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         if self._owners is not None:
             return self._owners.all_reduce_over_pipelines(values)
-        return list(tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, values))
+        return list(
+            tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, values)
+        )
 
 
 def shard_of(batch: Batch, number: int, count: int) -> tuple[Batch, tf.Tensor]:
@@ -291,7 +439,11 @@ def shard_of(batch: Batch, number: int, count: int) -> tuple[Batch, tf.Tensor]:
 
 def _normalizations(model: keras.layers.Layer) -> list[str]:
     """The names of the layers that normalize over a micro-batch."""
-    layers = [layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.BatchNormalization)]
+    layers = [
+        layer
+        for layer in model._flatten_layers()
+        if isinstance(layer, keras.layers.BatchNormalization)
+    ]
     return [layer.name for layer in layers if layer.trainable and not layer.synchronized]
 
 

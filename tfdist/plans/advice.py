@@ -13,27 +13,34 @@ from tfdist.plans.waiting import mean_step_s
 _AS_GOOD = 1.1  # a smaller speed-up is not worth changing the results
 _EQUAL = 1.02  # a smaller difference is within the error of the prediction
 _SAMPLE_TENSORS, _SAMPLE_ELEMENTS = 24, 2**23
-_TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5  # factors, either way: of compute and transfer, and of what an exchange adds to them
-_ROUND_ERROR_S = 0.06  # no probe times the end of a round of local SGD; rounds have taken up to 0.05 s longer
+# Factors, either way: of compute and transfer, and of what an exchange adds to them.
+_TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5
+# No probe times the end of a round of local SGD; rounds have taken up to 0.05 s longer.
+_ROUND_ERROR_S = 0.06
 _SCATTER_SHARE = 0.6  # of an elementwise codec's work; the all-gather has the rest
 
 # These two are fitted, to the models "dense", "conv" and "wide" of benchmarks/advice.py.
 EXCHANGE_S = 0.003  # where no job measures it
-COPY_PASSES = 10  # sending and receiving a byte takes the cores as long as adding it this many times
+# Sending and receiving a byte takes the cores as long as adding it this many times.
+COPY_PASSES = 10
 
 DGC = "optimizer=tfdist.optimizers.DGC(flush_momentum=True)"
 
 Shapes = tuple[tuple[int, ...], ...]
 
 CHANGES = ("nothing", "gradients", "weights")
-"""What a setting may alter, mildest first: gradients are rounded or delayed; weights differ from single-process training."""
+"""What a setting may alter, mildest first: gradients are rounded or delayed; weights differ from
+single-process training.
+"""
 
 SYNC_POLICIES: dict[str, tuple[dict[str, int], int]] = {
     "sync=tfdist.sync.LocalSGD(8)": ({"every_steps": 8}, 1),
     "sync=tfdist.sync.BoundedStaleness(3)": ({"staleness": 3}, 3),
     "sync=tfdist.sync.DiLoCo(50)": ({"every_steps": 50}, 2),
 }
-"""Sync policies: their arguments for `mean_step_s`, and how many copies of the weights each stores."""
+"""Sync policies: their arguments for `mean_step_s`, and how many copies of the weights each
+stores.
+"""
 
 
 class Job(NamedTuple):
@@ -45,7 +52,8 @@ class Job(NamedTuple):
     step_s: float  # compute time of a rank for its shard of a batch
     spread_s: float = 0.0  # the standard deviation of that
     slots: int = 2  # values of optimizer state per weight: 2 for Adam, 1 for momentum
-    exchange_s: float = 0.0  # overhead of each exchange besides the transfer, which overlaps with nothing
+    # Overhead of each exchange besides the transfer, which overlaps with nothing.
+    exchange_s: float = 0.0
     copy_s: float = 0.0  # the time that each byte sent takes from computing
 
     @property
@@ -67,18 +75,25 @@ class Compression(NamedTuple):
 
 
 class Setting(NamedTuple):
-    """A strategy setting and its predicted costs; the field names are keys of `tfdist plan --json`."""
+    """A strategy setting and its predicted costs.
+
+    The field names are keys of `tfdist plan --json`.
+    """
 
     write: str  # the argument as the user writes it; empty for the default
     changes: int  # an index into `CHANGES`
     step_s: float
     sent_bytes: float  # per host and step
-    memory_bytes: float  # per host: weights, gradients, optimizer state and the setting's own state, without activations
+    # Per host: weights, gradients, optimizer state and the setting's own state, without
+    # activations.
+    memory_bytes: float
     low_s: float = 0.0  # the likely range of `step_s`
     high_s: float = math.inf
 
 
-def predict_settings(job: Job, network: Network, compressions: Mapping[str, Compression]) -> list[Setting]:
+def predict_settings(
+    job: Job, network: Network, compressions: Mapping[str, Compression]
+) -> list[Setting]:
     """Predicts the default setting and its alternatives.
 
     ```
@@ -103,27 +118,43 @@ def predict_settings(job: Job, network: Network, compressions: Mapping[str, Comp
     found = [_replicated(job, "", plain)]
     if job.ranks_per_host > 1:
         fewer = job._replace(ranks_per_host=1)
-        found.append(_replicated(fewer, "one process a host", _exchange(fewer, network, plain.codec)))
+        found.append(
+            _replicated(fewer, "one process a host", _exchange(fewer, network, plain.codec))
+        )
     # Only traffic between hosts is compressed.
-    codecs = {name: _exchange(job, network, each) for name, each in compressions.items() if name != "none" and job.hosts > 1}
+    codecs = {
+        name: _exchange(job, network, each)
+        for name, each in compressions.items()
+        if name != "none" and job.hosts > 1
+    }
     dgc = codecs.pop("dgc", None)
     found += _sharded(job, "", plain, plain)
     found += [_replicated(job, f"compression={name!r}", each) for name, each in codecs.items()]
-    if dgc is not None:  # it is momentum SGD, so it does not train as an optimizer with more state does
-        found.append(_replicated(job._replace(slots=1), DGC, dgc, last_share=1)._replace(changes=1 if job.slots <= 1 else 2))
+    # It is momentum SGD, so it does not train as an optimizer with more state does.
+    if dgc is not None:
+        found.append(
+            _replicated(job._replace(slots=1), DGC, dgc, last_share=1)._replace(
+                changes=1 if job.slots <= 1 else 2
+            )
+        )
     found += _with_sync_policy(job, "", plain)
     for name, each in codecs.items():
         found += _sharded(job, f", compression={name!r}", each, plain, is_whole=name == "powersgd")
-        found += _with_sync_policy(job, f", compression={name!r}", each) if name != "powersgd" else ()
+        found += (
+            _with_sync_policy(job, f", compression={name!r}", each) if name != "powersgd" else ()
+        )
     return found
 
 
 def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Setting | None:
     """Recommends the mildest setting within 10 % of the fastest; None if none fits into memory.
 
-    Among equally mild ones it takes the first within 2 % of their fastest. `memory_bytes` is per host; None is unlimited.
+    Among equally mild ones it takes the first within 2 % of their fastest. `memory_bytes` is per
+    host; None is unlimited.
     """
-    fitting = [each for each in settings if memory_bytes is None or each.memory_bytes <= memory_bytes]
+    fitting = [
+        each for each in settings if memory_bytes is None or each.memory_bytes <= memory_bytes
+    ]
     if not fitting:
         return None
     good = _within(fitting, _AS_GOOD)
@@ -132,7 +163,9 @@ def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Se
 
 
 def sample_shapes(shapes: Sequence[Sequence[int]]) -> Shapes:
-    """Gradients that stand for all in a timing: every n-th by size, with huge ones cropped; a small model stays whole.
+    """Gradients that stand for all in a timing: every n-th by size, with huge ones cropped.
+
+    A small model stays whole.
 
     Example:
         >>> sample_shapes([(3, 4), (0,), (10**6, 1024)])
@@ -146,7 +179,9 @@ def sample_shapes(shapes: Sequence[Sequence[int]]) -> Shapes:
         return (limit // columns, columns) if len(shape) > 1 else (limit,)
 
     cropped = [crop(shape) for shape in shapes if math.prod(shape)]
-    stride = math.ceil(max(1, len(cropped) / _SAMPLE_TENSORS, sum(map(math.prod, cropped)) / _SAMPLE_ELEMENTS))
+    stride = math.ceil(
+        max(1, len(cropped) / _SAMPLE_TENSORS, sum(map(math.prod, cropped)) / _SAMPLE_ELEMENTS)
+    )
     by_size = sorted(range(len(cropped)), key=lambda index: -math.prod(cropped[index]))
     return tuple(cropped[index] for index in sorted(by_size[::stride]))
 
@@ -169,18 +204,30 @@ def _exchange(job: Job, network: Network, codec: Compression) -> _Exchange:
     across = Link(network.across.latency_s, network.across.bytes_per_s * codec.ratio)
     sent_bytes = 2 * job.weight_bytes * (job.hosts - 1) / job.hosts / codec.ratio
     work_s = codec.compute_s + job.copy_s * sent_bytes if job.ranks > 1 else 0.0
-    return _Exchange(codec, _all_reduce_s(job, dataclasses.replace(network, across=across)), work_s, sent_bytes)
+    return _Exchange(
+        codec, _all_reduce_s(job, dataclasses.replace(network, across=across)), work_s, sent_bytes
+    )
 
 
 def _replicated(job: Job, write: str, each: _Exchange, last_share: float | None = None) -> Setting:
-    return _setting(job, write, each, functools.partial(_overlapped_s, job, each, last_share), job.slots)
+    return _setting(
+        job, write, each, functools.partial(_overlapped_s, job, each, last_share), job.slots
+    )
 
 
-def _sharded(job: Job, suffix: str, each: _Exchange, plain: _Exchange, *, is_whole: bool = False) -> Iterator[Setting]:
+def _sharded(
+    job: Job, suffix: str, each: _Exchange, plain: _Exchange, *, is_whole: bool = False
+) -> Iterator[Setting]:
     """A codec that `is_whole` all-reduces the gradients; the others reduce-scatter them."""
     share = 1 if is_whole else 0.5
-    work_s = each.work_s + plain.work_s / 2 if is_whole else plain.work_s + _SCATTER_SHARE * (each.work_s - plain.work_s)
-    half = _Exchange(each.codec, share * each.wire_s, work_s, share * each.sent_bytes + plain.sent_bytes / 2)
+    work_s = (
+        each.work_s + plain.work_s / 2
+        if is_whole
+        else plain.work_s + _SCATTER_SHARE * (each.work_s - plain.work_s)
+    )
+    half = _Exchange(
+        each.codec, share * each.wire_s, work_s, share * each.sent_bytes + plain.sent_bytes / 2
+    )
 
     def step_s(factor: float) -> float:
         return _overlapped_s(job, half, None, factor) + plain.wire_s / 2
@@ -192,33 +239,55 @@ def _sharded(job: Job, suffix: str, each: _Exchange, plain: _Exchange, *, is_who
 def _with_sync_policy(job: Job, suffix: str, each: _Exchange) -> Iterator[Setting]:
     def step_s(policy: dict[str, int], factor: float) -> float:
         every = policy.get("every_steps", 1)
-        work_s = each.work_s + (job.copy_s * job.weight_bytes if every > 1 else 0)  # a round also copies and updates the weights
+        # A round also copies and updates the weights.
+        work_s = each.work_s + (job.copy_s * job.weight_bytes if every > 1 else 0)
         compute_s = job.step_s + factor * work_s / every
-        return mean_step_s(job.ranks, compute_s, job.spread_s, each.wire_s, **policy) + factor * job.exchange_s / every
+        return (
+            mean_step_s(job.ranks, compute_s, job.spread_s, each.wire_s, **policy)
+            + factor * job.exchange_s / every
+        )
 
     for write, (policy, copies) in SYNC_POLICIES.items() if job.ranks > 1 else ():
-        setting = _setting(job, write + suffix, each, functools.partial(step_s, policy), job.slots + copies)
+        setting = _setting(
+            job, write + suffix, each, functools.partial(step_s, policy), job.slots + copies
+        )
         every = policy.get("every_steps", 1)
         high_s = setting.high_s + (_ROUND_ERROR_S / every if every > 1 else 0)
         yield setting._replace(changes=2, sent_bytes=each.sent_bytes / every, high_s=high_s)
 
 
-def _setting(job: Job, write: str, each: _Exchange, step_s: Callable[[float], float], state: float) -> Setting:
-    """`step_s` takes a factor for all overheads; `state` counts arrays besides the weights, gradients and residuals."""
+def _setting(
+    job: Job, write: str, each: _Exchange, step_s: Callable[[float], float], state: float
+) -> Setting:
+    """`step_s` takes a factor for all overheads; `state` counts arrays besides the weights,
+    gradients and residuals.
+    """
     memory_bytes = (2 + state + each.codec.residuals) * job.weight_bytes * job.ranks_per_host
-    likely_s = step_s(_TIME_ERROR / _OVERHEAD_ERROR) / _TIME_ERROR, step_s(_OVERHEAD_ERROR / _TIME_ERROR) * _TIME_ERROR
-    return Setting(write, int(each.codec.ratio != 1), step_s(1), each.sent_bytes, memory_bytes, *likely_s)
+    likely_s = (
+        step_s(_TIME_ERROR / _OVERHEAD_ERROR) / _TIME_ERROR,
+        step_s(_OVERHEAD_ERROR / _TIME_ERROR) * _TIME_ERROR,
+    )
+    return Setting(
+        write, int(each.codec.ratio != 1), step_s(1), each.sent_bytes, memory_bytes, *likely_s
+    )
 
 
 def _overlapped_s(job: Job, each: _Exchange, last_share: float | None, factor: float) -> float:
-    """The backward pass hides the transfer, but for its `last_share`: by default that of the last bucket."""
+    """The backward pass hides the transfer, but for its `last_share`: by default that of the last
+    bucket.
+    """
     last_share = last_share or sum(job.bucket_bytes[-1:]) / max(1, job.weight_bytes)
-    mean_s = functools.partial(mean_step_s, job.ranks, job.step_s + factor * each.work_s, job.spread_s)
+    mean_s = functools.partial(
+        mean_step_s, job.ranks, job.step_s + factor * each.work_s, job.spread_s
+    )
     overhead_s = factor * job.exchange_s * each.codec.messages if job.ranks > 1 else 0.0
     return max(mean_s(each.wire_s), mean_s(0) + last_share * each.wire_s) + overhead_s
 
 
 def _all_reduce_s(job: Job, network: Network) -> float:
     """Uses the fastest algorithm for each bucket."""
-    hosts = [range(first, first + job.ranks_per_host) for first in range(0, job.ranks, job.ranks_per_host)]
+    hosts = [
+        range(first, first + job.ranks_per_host)
+        for first in range(0, job.ranks, job.ranks_per_host)
+    ]
     return sum(min(predict_s(hosts, size, network).values()) for size in job.bucket_bytes)

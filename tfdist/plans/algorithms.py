@@ -24,7 +24,9 @@ PLANS: dict[str, Callable[[Hosts, int], Plan]] = {
 
 
 def names_for(hosts: Hosts) -> list[str]:
-    """The algorithms that can run on these hosts: "hierarchical" needs the same number of ranks on each."""
+    """The algorithms that can run on these hosts: "hierarchical" needs the same number of ranks on
+    each.
+    """
     even = len({len(ranks) for ranks in hosts}) == 1
     return [name for name in PLANS if even or name != "hierarchical"]
 
@@ -35,7 +37,9 @@ def profile_of(name: str, hosts: tuple[tuple[int, ...], ...]) -> Profile:
     return profile(PLANS[name](hosts, 64 * sum(map(len, hosts))), hosts)
 
 
-def predict_s(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network) -> dict[str, float]:
+def predict_s(
+    hosts: Sequence[Sequence[int]], size_bytes: int, network: Network
+) -> dict[str, float]:
     """The predicted time of each algorithm, for an array of some size.
 
     Example:
@@ -46,8 +50,13 @@ def predict_s(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network)
         'halving_doubling'
     """
     key = tuple(tuple(ranks) for ranks in hosts)
-    # Hybrid is a rule of thumb between two of the others; the prediction picks the better one for each bucket anyway.
-    return {name: profile_of(name, key).time_s(size_bytes, network) for name in names_for(hosts) if name != "hybrid"}
+    # Hybrid is a rule of thumb between two of the others; the prediction picks the better one for
+    # each bucket anyway.
+    return {
+        name: profile_of(name, key).time_s(size_bytes, network)
+        for name in names_for(hosts)
+        if name != "hybrid"
+    }
 
 
 def choose(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network) -> str:

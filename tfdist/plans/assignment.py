@@ -25,22 +25,33 @@ def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
     return owners
 
 
-def assign_holders(sizes: Sequence[int], holders: Sequence[Collection[int]], hosts: Mapping[int, str]) -> list[list[int]]:
+def assign_holders(
+    sizes: Sequence[int], holders: Sequence[Collection[int]], hosts: Mapping[int, str]
+) -> list[list[int]]:
     """Assigns each item to two of the ranks in `hosts`, on different hosts if there are several.
 
-    An item stays with its present `holders` unless they have more than their share, so that little is sent when ranks change.
+    An item stays with its present `holders` unless they have more than their share, so that little
+    is sent when ranks change.
 
     Example:
         >>> assign_holders([5, 5], [{0, 1}, {1}], hosts={0: "a", 1: "a", 2: "b", 3: "b"})
         [[0, 2], [1, 3]]
     """
-    assigned, loads, share = [list[int]() for _ in sizes], dict.fromkeys(hosts, 0), 2 * sum(sizes) / len(hosts)
+    assigned, loads, share = (
+        [list[int]() for _ in sizes],
+        dict.fromkeys(hosts, 0),
+        2 * sum(sizes) / len(hosts),
+    )
     for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
         chosen = assigned[index]
         for _ in range(min(2, len(hosts))):
             free = [rank for rank in hosts if rank not in chosen]
             free = [rank for rank in free if not chosen or hosts[rank] != hosts[chosen[0]]] or free
-            keepers = [rank for rank in free if rank in holders[index] and loads[rank] + sizes[index] / 2 <= share]
+            keepers = [
+                rank
+                for rank in free
+                if rank in holders[index] and loads[rank] + sizes[index] / 2 <= share
+            ]
             chosen.append(min(keepers or free, key=loads.__getitem__))
             loads[chosen[-1]] += sizes[index]
     return assigned
@@ -53,6 +64,8 @@ def assign_within_hosts(sizes: Sequence[int], hosts: Mapping[int, str]) -> list[
         >>> assign_within_hosts([5, 4], hosts={0: "a", 1: "a", 2: "b"})
         [[0, 2], [1, 2]]
     """
-    groups = [[rank for rank in hosts if hosts[rank] == host] for host in dict.fromkeys(hosts.values())]
+    groups = [
+        [rank for rank in hosts if hosts[rank] == host] for host in dict.fromkeys(hosts.values())
+    ]
     by_host = [[ranks[place] for place in assign_to_ranks(sizes, len(ranks))] for ranks in groups]
     return [list(ranks) for ranks in zip(*by_host, strict=True)]

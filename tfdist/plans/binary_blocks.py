@@ -1,15 +1,26 @@
-"""Binary blocks all-reduce: halving and doubling for any number of ranks, without sending a byte twice."""
+"""Binary blocks all-reduce: halving and doubling for any number of ranks, without sending a byte
+twice.
+"""
 
 import itertools
 
 import numpy as np
 
 from tfdist.plans.halving_doubling import halving, shard_of
-from tfdist.plans.plan import in_each, Plan, shard_bounds, side_by_side, there_and_back, TRANSFER, transfers
+from tfdist.plans.plan import (
+    in_each,
+    Plan,
+    shard_bounds,
+    side_by_side,
+    there_and_back,
+    TRANSFER,
+    transfers,
+)
 
 
 def binary_blocks(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks, split into blocks of powers of two: 600 = 512 + 64 + 16 + 8.
+    """All-reduce of `length` elements over p = `size` ranks, split into blocks of powers of two:
+    600 = 512 + 64 + 16 + 8.
 
     ```
     p = 6 = 4 + 2, shards A B C D; the large block is ranks 0 to 3, the small one 4 and 5
@@ -23,18 +34,21 @@ def binary_blocks(size: int, length: int) -> Plan:
     p = 4: one block, which is `halving_doubling`
     ```
 
-    A block sends to the next larger one once it has the sums of all smaller ones, so the larger block never waits.
+    A block sends to the next larger one once it has the sums of all smaller ones, so the larger
+    block never waits.
 
-    Cost, with q the largest block: `2 lg q` rounds, and 2 more if there are several blocks; `2(p - 1) * length` elements over all
-    ranks, like a ring. The fold of `halving_doubling` sends up to `length` more from a rank, but each rank a single message more.
+    Cost, with q the largest block: `2 lg q` rounds, and 2 more if there are several blocks;
+    `2(p - 1) * length` elements over all ranks, like a ring. The fold of `halving_doubling` sends
+    up to `length` more from a rank, but each rank a single message more.
 
     Example:
         >>> blocks(600)
         [512, 64, 16, 8]
 
     Reference:
-        Rabenseifner and Träff 2004, "More efficient reduction algorithms for non-power-of-two number of processors in
-        message-passing parallel systems"; Goyal et al. 2017, arXiv 1706.02677, section 4, which uses it between servers.
+        Rabenseifner and Träff 2004, "More efficient reduction algorithms for non-power-of-two
+        number of processors in message-passing parallel systems"; Goyal et al. 2017, arXiv
+        1706.02677, section 4, which uses it between servers.
     """
     ends = [0, *itertools.accumulate(blocks(size))]
     ranks = [range(first, end) for first, end in itertools.pairwise(ends)]
@@ -48,10 +62,16 @@ def blocks(size: int) -> list[int]:
 
 
 def _between(small: range, large: range, size: int, length: int) -> Plan:
-    """Sends the shards of a small block, in pieces, to their owners in the next larger block, after that block's halving."""
+    """Sends the shards of a small block, in pieces, to their owners in the next larger block, after
+    that block's halving.
+    """
     pieces = shard_of(np.arange(len(large)), len(large))
-    owners = np.argsort(shard_of(np.arange(len(small)), len(small)))[pieces * len(small) // len(large)]
+    owners = np.argsort(shard_of(np.arange(len(small)), len(small)))[
+        pieces * len(small) // len(large)
+    ]
     bounds = shard_bounds(length, len(large))
-    pieces_sent = transfers(small.start + owners, np.array(large), bounds[pieces], bounds[pieces + 1], add=True)
+    pieces_sent = transfers(
+        small.start + owners, np.array(large), bounds[pieces], bounds[pieces + 1], add=True
+    )
     halvings = len(large).bit_length() - 1
     return Plan(size, length, lambda: iter([*[np.empty(0, TRANSFER)] * halvings, pieces_sent]))

@@ -1,4 +1,6 @@
-"""Gradient bucketing: which gradients are all-reduced, or reduce-scattered to their owners, together."""
+"""Gradient bucketing: which gradients are all-reduced, or reduce-scattered to their owners,
+together.
+"""
 
 import bisect
 import collections
@@ -12,21 +14,31 @@ _MAX_PADDING = 1.05
 _CUT_BYTES = 256  # a slice that starts at a multiple of this is no copy
 
 
-def plan_gradients(sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES) -> list[list[int]]:
-    """Plans the buckets of a step: small ones at both ends, and at most an eighth of all bytes in each.
+def plan_gradients(
+    sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES
+) -> list[list[int]]:
+    """Plans the buckets of a step: small ones at both ends, and at most an eighth of all bytes in
+    each.
 
-    A backward pass produces gradients in reverse layer order. `benchmarks/backward.py` measures that, and how much earlier the
-    all-reduce would end with buckets planned from the measured order.
+    A backward pass produces gradients in reverse layer order. `benchmarks/backward.py` measures
+    that, and how much earlier the all-reduce would end with buckets planned from the measured
+    order.
 
     Example:
         >>> plan_gradients([2**20] * 4, ["float32"] * 4)
         [[3], [2], [1], [0]]
     """
-    return plan_buckets(sizes_bytes, dtypes, full_bytes(sum(sizes_bytes), fusion_bytes), _SMALL_BYTES, _SMALL_BYTES)
+    return plan_buckets(
+        sizes_bytes, dtypes, full_bytes(sum(sizes_bytes), fusion_bytes), _SMALL_BYTES, _SMALL_BYTES
+    )
 
 
 def full_bytes(total_bytes: int, fusion_bytes: int) -> int:
-    """The bucket capacity. The last bucket cannot overlap with the backward pass, so it should be a small part of the total."""
+    """The bucket capacity.
+
+    The last bucket cannot overlap with the backward pass, so it should be a small part of the
+    total.
+    """
     return min(fusion_bytes, max(_SMALL_BYTES, total_bytes // _LEAST_BUCKETS))
 
 
@@ -46,18 +58,19 @@ def plan_buckets(
                     8+8               8    40
     ```
 
-    A bucket holds one dtype, and at most `fusion_bytes` unless a single tensor is larger. Tensors of several dtypes fill one open
-    bucket for each dtype; buckets are ordered by their first tensor. The network is idle until the first bucket is full, so that
-    one closes at `first_bytes`. No computation overlaps with the last bucket, so its final `last_bytes` are split off.
+    A bucket holds one dtype, and at most `fusion_bytes` unless a single tensor is larger. Tensors
+    of several dtypes fill one open bucket for each dtype; buckets are ordered by their first
+    tensor. The network is idle until the first bucket is full, so that one closes at `first_bytes`.
+    No computation overlaps with the last bucket, so its final `last_bytes` are split off.
 
     Example:
         >>> plan_buckets([8, 8, 8, 8], ["float32"] * 4, fusion_bytes=32, last_bytes=8)
         [[3, 2, 1], [0]]
 
     Reference:
-        Sergeev and Del Balso 2018, arXiv 1802.05799, section 4 (tensor fusion). There the threshold is filled by what is ready
-        when a cycle ends; here the plan is the same on every rank by construction. A short first bucket: Li et al. 2020, arXiv
-        2006.15704, section 4.2.
+        Sergeev and Del Balso 2018, arXiv 1802.05799, section 4 (tensor fusion). There the threshold
+        is filled by what is ready when a cycle ends; here the plan is the same on every rank by
+        construction. A short first bucket: Li et al. 2020, arXiv 2006.15704, section 4.2.
     """
     buckets: list[list[int]] = []
     open_buckets: dict[str, tuple[list[int], int]] = {}
@@ -80,7 +93,8 @@ def plan_buckets(
 def plan_owner_buckets(
     sizes_bytes: Sequence[int], dtypes: Sequence[str], owners: Sequence[int], fusion_bytes: int
 ) -> list[list[int]]:
-    """Groups tensors, given in layer order, into buckets of one dtype in which all owners have shards of similar size.
+    """Groups tensors, given in layer order, into buckets of one dtype in which all owners have
+    shards of similar size.
 
     ```
     owner         0   0   1   1
@@ -88,12 +102,20 @@ def plan_owner_buckets(
     buckets      [[3, 1], [2, 0]]     to the longest one: [3, 2] would send 16 bytes of padding
     ```
 
-    The shortest shard takes its owner's last remaining tensor, which the backward pass produces first. A bucket is full once it has
-    `fusion_bytes` and at most 5 % of padding. So it may be large: see `cut_owner_bucket`.
+    The shortest shard takes its owner's last remaining tensor, which the backward pass produces
+    first. A bucket is full once it has `fusion_bytes` and at most 5 % of padding. So it may be
+    large: see `cut_owner_bucket`.
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
-        left = {owner: [index for index, each in enumerate(owners) if each == owner and dtypes[index] == dtype] for owner in owners}
+        left = {
+            owner: [
+                index
+                for index, each in enumerate(owners)
+                if each == owner and dtypes[index] == dtype
+            ]
+            for owner in owners
+        }
         while any(left.values()):
             buckets.append(_fill(left, sizes_bytes, fusion_bytes))
     return buckets
@@ -102,9 +124,12 @@ def plan_owner_buckets(
 def cut_owner_bucket(
     bucket: Sequence[int], sizes_bytes: Sequence[int], owners: Sequence[int], shard_bytes: int
 ) -> list[list[tuple[int, range]]]:
-    """Cuts a bucket into messages with about `shard_bytes` at most for each owner; each lists tensors and spans of their bytes.
+    """Cuts a bucket into messages with about `shard_bytes` at most for each owner.
 
-    All shards are cut at the same offsets, also inside a tensor, which bounds memory and adds no padding but for alignment.
+    Each lists tensors and spans of their bytes.
+
+    All shards are cut at the same offsets, also inside a tensor, which bounds memory and adds no
+    padding but for alignment.
 
     Example:
         >>> cut_owner_bucket([2, 1, 0], [512, 1024, 512], [0, 1, 0], 512)
@@ -122,7 +147,9 @@ def cut_owner_bucket(
         if not size:
             messages[0].append((index, range(0)))
         for number in range(start // step, -(-(start + size) // step)):
-            cuts = (-((start - each * step) // _CUT_BYTES) * _CUT_BYTES for each in (number, number + 1))
+            cuts = (
+                -((start - each * step) // _CUT_BYTES) * _CUT_BYTES for each in (number, number + 1)
+            )
             if span := range(*(min(max(cut, 0), size) for cut in cuts)):
                 messages[number].append((index, span))
     return [message for message in messages if message]
@@ -133,10 +160,16 @@ def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: 
     bucket: list[int] = []
     shard_bytes = dict.fromkeys(left, 0)
     while any(left.values()):
-        total_bytes, sent_bytes = sum(shard_bytes.values()), max(shard_bytes.values()) * len(shard_bytes)
+        total_bytes, sent_bytes = (
+            sum(shard_bytes.values()),
+            max(shard_bytes.values()) * len(shard_bytes),
+        )
         if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
             break
-        owner = min((owner for owner in left if left[owner]), key=lambda owner: (shard_bytes[owner], -left[owner][-1]))
+        owner = min(
+            (owner for owner in left if left[owner]),
+            key=lambda owner: (shard_bytes[owner], -left[owner][-1]),
+        )
         bucket.append(left[owner].pop())
         shard_bytes[owner] += sizes_bytes[bucket[-1]]
     return bucket

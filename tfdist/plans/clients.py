@@ -23,4 +23,7 @@ def assign_clients(steps: Mapping[int, int], size: int) -> list[list[int]]:
     """
     clients = sorted(steps, key=lambda client: (-steps[client], client))
     owners = assign_to_ranks([steps[client] for client in clients], size)
-    return [[client for client, owner in zip(clients, owners, strict=True) if owner == rank] for rank in range(size)]
+    return [
+        [client for client, owner in zip(clients, owners, strict=True) if owner == rank]
+        for rank in range(size)
+    ]

@@ -35,23 +35,43 @@ class Network:
 
     @classmethod
     def from_dict(cls, values: dict[str, dict[str, float]]) -> Network:
-        """The inverse of `to_dict`; raises `InvalidArgumentError` if a value is missing, unknown or out of range."""
+        """The inverse of `to_dict`; raises `InvalidArgumentError` if a value is missing, unknown or
+        out of range.
+        """
         try:
             links = {name: Link(**values[name]) for name in ("inside", "across")}
             network = cls(**{**values, **links})  # type: ignore[arg-type]
-            rates = (network.inside.bytes_per_s, network.across.bytes_per_s, network.add_bytes_per_s, network.chunk_bytes)
+            rates = (
+                network.inside.bytes_per_s,
+                network.across.bytes_per_s,
+                network.add_bytes_per_s,
+                network.chunk_bytes,
+            )
             latencies = (network.inside.latency_s, network.across.latency_s)
-            if not all(map(math.isfinite, rates + latencies)) or min(rates) <= 0 or min(latencies) < 0:
-                raise InvalidArgumentError("rates must be positive and latencies not negative, and both finite")
+            if (
+                not all(map(math.isfinite, rates + latencies))
+                or min(rates) <= 0
+                or min(latencies) < 0
+            ):
+                raise InvalidArgumentError(
+                    "rates must be positive and latencies not negative, and both finite"
+                )
         except (KeyError, OverflowError, TypeError, ValueError) as error:
-            wanted = "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and optionally chunk_bytes"
-            raise InvalidArgumentError(f"A network needs {wanted}: {error}.", network=values) from error
+            wanted = (
+                "inside and across (latency_s, bytes_per_s each), add_bytes_per_s and optionally "
+                "chunk_bytes"
+            )
+            raise InvalidArgumentError(
+                f"A network needs {wanted}: {error}.", network=values
+            ) from error
         return network
 
 
 @dataclasses.dataclass(frozen=True)
 class Profile:
-    """The load of the busiest rank or host in each round of a plan, as fractions of the array's length."""
+    """The load of the busiest rank or host in each round of a plan, as fractions of the array's
+    length.
+    """
 
     inside: np.ndarray  # sent or received by one rank inside its host
     across: np.ndarray  # sent or received by one host
@@ -66,18 +86,34 @@ class Profile:
         ```
 
         Reference:
-            Thakur, Rabenseifner and Gropp 2005, section 3: alpha, beta and gamma. Here each level has its alpha and beta, ranks
-            of a host share its link, and all but the last chunk of an addition is hidden.
+            Thakur, Rabenseifner and Gropp 2005, section 3: alpha, beta and gamma. Here each level
+            has its alpha and beta, ranks of a host share its link, and all but the last chunk of an
+            addition is hidden.
         """
-        latency_s = np.where(self.across > 0, network.across.latency_s, np.where(self.inside > 0, network.inside.latency_s, 0))
+        latency_s = np.where(
+            self.across > 0,
+            network.across.latency_s,
+            np.where(self.inside > 0, network.inside.latency_s, 0),
+        )
         inside_s = self.inside * size_bytes / network.inside.bytes_per_s
         across_s = self.across * size_bytes / network.across.bytes_per_s
-        added_s, chunk_s = self.added * size_bytes / network.add_bytes_per_s, network.chunk_bytes / network.add_bytes_per_s
-        return float((latency_s + np.maximum.reduce([inside_s, across_s, added_s]) + np.minimum(added_s, chunk_s)).sum())
+        added_s, chunk_s = (
+            self.added * size_bytes / network.add_bytes_per_s,
+            network.chunk_bytes / network.add_bytes_per_s,
+        )
+        return float(
+            (
+                latency_s
+                + np.maximum.reduce([inside_s, across_s, added_s])
+                + np.minimum(added_s, chunk_s)
+            ).sum()
+        )
 
 
 def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
-    """Profiles a plan. It needs at least as many elements as ranks, or its rounds look shorter than they are.
+    """Profiles a plan.
+
+    It needs at least as many elements as ranks, or its rounds look shorter than they are.
 
     Example:
         >>> from tfdist.plans.ring import ring
@@ -91,14 +127,19 @@ def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
     return Profile(*np.array(loads, np.float64).reshape(-1, 3).T / max(1, plan.length))
 
 
-def _busiest(transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: int) -> tuple[float, float, float]:
+def _busiest(
+    transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: int
+) -> tuple[float, float, float]:
     lengths = transfers["stop"] - transfers["start"]
     source, destination = transfers["source"], transfers["destination"]
     leaves = host_of[source] != host_of[destination]
     inside, across, added = lengths * ~leaves, lengths * leaves, lengths * transfers["add"]
     return (
         max(_max_total(source, inside, size), _max_total(destination, inside, size)),
-        max(_max_total(host_of[source], across, num_hosts), _max_total(host_of[destination], across, num_hosts)),
+        max(
+            _max_total(host_of[source], across, num_hosts),
+            _max_total(host_of[destination], across, num_hosts),
+        ),
         _max_total(destination, added, size),
     )
 

@@ -38,7 +38,8 @@ def doubling(rank: int, size: int) -> list[Turn]:
 
 
 def doubling_s(size: int, ranks_per_host: int, network: Network) -> float:
-    """Predicts its time from latencies alone, since messages are tiny; neighbouring ranks share a host.
+    """Predicts its time from latencies alone, since messages are tiny; neighbouring ranks share a
+    host.
 
     Example:
         >>> from tfdist.plans.cost import Link
@@ -46,4 +47,7 @@ def doubling_s(size: int, ranks_per_host: int, network: Network) -> float:
         21.0
     """
     distances = [size if turn.source is None else turn.source for turn in doubling(0, size)]
-    return sum(network.inside.latency_s if distance < ranks_per_host else network.across.latency_s for distance in distances)
+    return sum(
+        network.inside.latency_s if distance < ranks_per_host else network.across.latency_s
+        for distance in distances
+    )

@@ -5,7 +5,9 @@ from typing import NamedTuple
 
 
 class Failures(NamedTuple):
-    """A failure model: ranks fail independently and at random, so the job's mean time between failures is M = mtbf_s / ranks."""
+    """A failure model: ranks fail independently and at random, so the job's mean time between
+    failures is M = mtbf_s / ranks.
+    """
 
     ranks: int
     mtbf_s: float  # the mean time between two failures of one rank
@@ -38,22 +40,30 @@ class Failures(NamedTuple):
         return math.sqrt(2 * write_s * mean_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - write_s
 
     def slowdown(self, interval_s: float) -> float:
-        """Training time relative to a run without failures and checkpoints; infinite if it would practically never end.
+        """Training time relative to a run without failures and checkpoints; infinite if it would
+        practically never end.
 
         ```
         M exp(R / M) (exp((tau + C) / M) - 1) / tau
         ```
 
-        Daly (2006), with tau = `interval_s`: failures during a restart, or while a checkpoint is written, are counted.
+        Daly (2006), with tau = `interval_s`: failures during a restart, or while a checkpoint is
+        written, are counted.
         """
         mean_s = self.job_mtbf_s
         try:
-            return mean_s * math.exp(self.restart_s / mean_s) * math.expm1((interval_s + self.write_s) / mean_s) / interval_s
+            return (
+                mean_s
+                * math.exp(self.restart_s / mean_s)
+                * math.expm1((interval_s + self.write_s) / mean_s)
+                / interval_s
+            )
         except OverflowError:
             return math.inf
 
     def slowdown_in_place(self, pause_s: float) -> float:
-        """The slowdown of an elastic job, which continues without a lost rank until its replacement joins.
+        """The slowdown of an elastic job, which continues without a lost rank until its replacement
+        joins.
 
         ```
         exp((pause + R / ranks) / M)       all ranks pause until the step is retried, and one rank is missing for R

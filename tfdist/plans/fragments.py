@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 
 def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
-    """Splits a list of weights into `count` contiguous fragments of similar size; fewer if there are fewer weights.
+    """Splits a list of weights into `count` contiguous fragments of similar size; fewer if there
+    are fewer weights.
 
     Example:
         >>> plan_fragments([4, 4, 2, 6, 8], count=3)

@@ -1,4 +1,6 @@
-"""Recursive halving and doubling: fewest bytes in few rounds, best where the number of ranks is a power of two."""
+"""Recursive halving and doubling: fewest bytes in few rounds, best where the number of ranks is a
+power of two.
+"""
 
 from collections.abc import Iterator
 
@@ -8,7 +10,8 @@ from tfdist.plans.plan import in_turn, Plan, shard_bounds, there_and_back, trans
 
 
 def halving_doubling(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks, which exchange halves with ever farther partners, and back.
+    """All-reduce of `length` elements over p = `size` ranks, which exchange halves with ever
+    farther partners, and back.
 
     ```
     p = 4, shards A B C D; rank i ends the first half with shard: 0 A, 1 C, 2 B, 3 D (the rank's bits reversed)
@@ -23,34 +26,41 @@ def halving_doubling(size: int, length: int) -> Plan:
     unfold     1 -ABCD> 0        3 -ABCD> 2                      replace
     ```
 
-    Cost, with q the largest power of two up to p: `2 lg q` rounds, and 2 more if `p > q`; over all ranks
-    `2(q - 1) * length + 2(p - q) * length` elements, from each rank of a power of two `2(p - 1) / p * length`.
+    Cost, with q the largest power of two up to p: `2 lg q` rounds, and 2 more if `p > q`; over all
+    ranks `2(q - 1) * length + 2(p - q) * length` elements, from each rank of a power of two
+    `2(p - 1) / p * length`.
 
     Example:
         >>> [r.tolist() for r in halving_doubling(2, 3)]
         [[(0, 1, 1, 3, True), (1, 0, 0, 1, True)], [(0, 1, 0, 1, False), (1, 0, 1, 3, False)]]
 
     Reference:
-        Thakur, Rabenseifner and Gropp 2005, section 4 (Rabenseifner's algorithm). There the first exchange is with the farthest
-        partner. Here it is with the nearest one: ranks of one host are neighbours, so the largest messages stay inside the host,
-        and with 2^k ranks a host no more crosses the network than with a hierarchical plan.
+        Thakur, Rabenseifner and Gropp 2005, section 4 (Rabenseifner's algorithm). There the first
+        exchange is with the farthest partner. Here it is with the nearest one: ranks of one host
+        are neighbours, so the largest messages stay inside the host, and with 2^k ranks a host no
+        more crosses the network than with a hierarchical plan.
     """
     folded = 1 << (size.bit_length() - 1)
     extra = size - folded
     senders = 2 * np.arange(extra)
-    inner = halving(folded, length).placed([*(senders + 1), *range(2 * extra, size)], 0, size, length)
+    inner = halving(folded, length).placed(
+        [*(senders + 1), *range(2 * extra, size)], 0, size, length
+    )
     fold = Plan(size, length, lambda: iter([transfers(senders, senders + 1, 0, length, add=True)]))
     return there_and_back(in_turn(fold, inner) if extra else inner)
 
 
 def halving(size: int, length: int) -> Plan:
-    """Reduce-scatter over a power of two of ranks: rank i ends with the sum of shard `shard_of(i, size)`."""
+    """Reduce-scatter over a power of two of ranks: rank i ends with the sum of shard
+    `shard_of(i, size)`.
+    """
 
     def rounds() -> Iterator[np.ndarray]:
         ranks, bounds = np.arange(size), shard_bounds(length, size)
         for bit in range(size.bit_length() - 1):
             partners, run = ranks ^ (1 << bit), size >> (bit + 1)
-            # Each rank keeps `run` consecutive shards, and sends its partner those that the partner keeps.
+            # Each rank keeps `run` consecutive shards, and sends its partner those that the partner
+            # keeps.
             first = shard_of(partners, size) // run * run
             yield transfers(ranks, partners, bounds[first], bounds[first + run], add=True)
 

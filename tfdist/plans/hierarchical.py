@@ -1,4 +1,6 @@
-"""Hierarchical all-reduce: inside the hosts first, then across them, since the network between hosts is the slow part."""
+"""Hierarchical all-reduce: inside the hosts first, then across them, since the network between
+hosts is the slow part.
+"""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -10,8 +12,11 @@ from tfdist.plans.plan import in_each, in_turn, Plan, shard_bounds, side_by_side
 from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
-def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
-    """All-reduce in three phases: reduce-scatter in each host, all-reduce of each shard across hosts, all-gather in each host.
+def hierarchical(
+    hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
+) -> Plan:
+    """All-reduce in three phases: reduce-scatter in each host, all-reduce of each shard across
+    hosts, all-gather in each host.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B
@@ -26,26 +31,30 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[
     inside    rings of 3
     ```
 
-    Cost, with k ranks per host: `2(k - 1) + 2(p/k - 1)` rounds; a rank sends `2(length / k)(1 - k/p)` elements across, so a
-    host's link carries what one rank alone would have sent.
+    Cost, with k ranks per host: `2(k - 1) + 2(p/k - 1)` rounds; a rank sends
+    `2(length / k)(1 - k/p)` elements across, so a host's link carries what one rank alone would
+    have sent.
 
     Args:
-        hosts: The ranks of each host; all need the same number, while `hierarchical_master` takes any.
+        hosts: The ranks of each host; all need the same number, while `hierarchical_master` takes
+            any.
         length: The elements of the array.
-        across: Creates the all-reduce between hosts, from their number and a length. Defaults to `ring`.
+        across: Creates the all-reduce between hosts, from their number and a length. Defaults to
+            `ring`.
 
     Example:
         >>> len(hierarchical([[0, 1], [2, 3]], 8).rounds())
         4
 
     Reference:
-        Jia et al. 2018, arXiv 1807.11205, section 3.3 has the version with masters; this one, which users of NCCL know from
-        Horovod's hierarchical all-reduce, keeps every rank of a host busy.
+        Jia et al. 2018, arXiv 1807.11205, section 3.3 has the version with masters; this one, which
+        users of NCCL know from Horovod's hierarchical all-reduce, keeps every rank of a host busy.
     """
     per_host = len(hosts[0])
     if any(len(ranks) != per_host for ranks in hosts):
         raise InvalidArgumentError(
-            "algorithm='hierarchical' needs the same number of ranks on every host; use algorithm='hierarchical_master'.",
+            "algorithm='hierarchical' needs the same number of ranks on every host; use "
+            "algorithm='hierarchical_master'.",
             ranks_per_host=[len(ranks) for ranks in hosts],
         )
     shards = itertools.pairwise(shard_bounds(length, per_host).tolist())
@@ -53,11 +62,18 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int, across: Callable[[
         across(len(hosts), end - start).placed(ranks, start, per_host * len(hosts), length)
         for ranks, (start, end) in zip(zip(*hosts, strict=True), shards, strict=True)
     ]
-    return in_turn(in_each(ring_reduce_scatter, hosts, length), side_by_side(*between), in_each(ring_all_gather, hosts, length))
+    return in_turn(
+        in_each(ring_reduce_scatter, hosts, length),
+        side_by_side(*between),
+        in_each(ring_all_gather, hosts, length),
+    )
 
 
-def hierarchical_master(hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring) -> Plan:
-    """All-reduce in three phases: reduce to a master in each host, all-reduce among the masters, broadcast in each host.
+def hierarchical_master(
+    hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
+) -> Plan:
+    """All-reduce in three phases: reduce to a master in each host, all-reduce among the masters,
+    broadcast in each host.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B
@@ -73,19 +89,26 @@ def hierarchical_master(hosts: Sequence[Sequence[int]], length: int, across: Cal
     from the master   0 -B> 1, 0 -C> 2 (3 likewise), then rings of 3
     ```
 
-    Cost, with k ranks per host: `4(k - 1) + 2(p/k - 1)` rounds; a master sends `2 length (1 - k/p)` elements across.
+    Cost, with k ranks per host: `4(k - 1) + 2(p/k - 1)` rounds; a master sends `2 length (1 - k/p)`
+    elements across.
 
-    The arguments are those of `hierarchical`, but hosts may have different numbers of ranks. The first of each is its master.
+    The arguments are those of `hierarchical`, but hosts may have different numbers of ranks. The
+    first of each is its master.
 
     Example:
         >>> len(hierarchical_master([[0, 1], [2, 3]], 8).rounds())
         6
 
     Reference:
-        Jia et al. 2018, arXiv 1807.11205, section 3.3: p = 1024, k = 16 takes 186 rounds where a ring takes 2046.
+        Jia et al. 2018, arXiv 1807.11205, section 3.3: p = 1024, k = 16 takes 186 rounds where a
+        ring takes 2046.
     """
-    masters = across(len(hosts), length).placed([ranks[0] for ranks in hosts], 0, sum(map(len, hosts)), length)
-    return in_turn(in_each(_to_master, hosts, length), masters, in_each(_from_master, hosts, length))
+    masters = across(len(hosts), length).placed(
+        [ranks[0] for ranks in hosts], 0, sum(map(len, hosts)), length
+    )
+    return in_turn(
+        in_each(_to_master, hosts, length), masters, in_each(_from_master, hosts, length)
+    )
 
 
 def _to_master(size: int, length: int) -> Plan:

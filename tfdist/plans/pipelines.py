@@ -7,7 +7,8 @@ from tfdist.errors import InvalidArgumentError
 
 
 def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> list[tuple[int, ...]]:
-    """Divides `size` ranks into pipelines of `ranks` ranks, and returns the ranks of each pipeline by stage.
+    """Divides `size` ranks into pipelines of `ranks` ranks, and returns the ranks of each pipeline
+    by stage.
 
     ```
     8 ranks, 4 per pipeline       stage 0   1   2   3
@@ -15,18 +16,24 @@ def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> lis
                    pipeline 1    rank  1   3   5   7
     ```
 
-    Ranks are numbered host by host. Replicas of a stage are neighbours, since the gradients that they all-reduce are larger than
-    the activations between stages. With local steps, only stages wait for each other, so they are neighbours instead.
+    Ranks are numbered host by host. Replicas of a stage are neighbours, since the gradients that
+    they all-reduce are larger than the activations between stages. With local steps, only stages
+    wait for each other, so they are neighbours instead.
     """
     if ranks < 1 or size % ranks:
-        raise InvalidArgumentError("`pipelined` must be a positive divisor of the number of ranks.", pipelined=ranks, ranks=size)
+        raise InvalidArgumentError(
+            "`pipelined` must be a positive divisor of the number of ranks.",
+            pipelined=ranks,
+            ranks=size,
+        )
     if has_local_steps:
         return [tuple(range(first, first + ranks)) for first in range(0, size, ranks)]
     return [tuple(range(first, size, size // ranks)) for first in range(size // ranks)]
 
 
 def neighbours(pipelines: Sequence[Sequence[int]], first: int) -> list[tuple[int, ...]]:
-    """Pairs each stage with the next one, from stage `first` on; unpaired ranks are alone. 0 and 1 together cover all neighbours.
+    """Pairs each stage with the next one, from stage `first` on; unpaired ranks are alone. 0 and 1
+    together cover all neighbours.
 
     Example:
         >>> neighbours([(0, 1, 2)], 0), neighbours([(0, 1, 2)], 1)

@@ -11,7 +11,15 @@ from numpy.typing import ArrayLike
 
 from tfdist.errors import InvalidArgumentError
 
-TRANSFER = np.dtype([("source", np.int32), ("destination", np.int32), ("start", np.int64), ("stop", np.int64), ("add", np.bool_)])
+TRANSFER = np.dtype(
+    [
+        ("source", np.int32),
+        ("destination", np.int32),
+        ("start", np.int64),
+        ("stop", np.int64),
+        ("add", np.bool_),
+    ]
+)
 _WHOLE = np.dtype((np.void, TRANSFER.itemsize))
 
 
@@ -25,8 +33,9 @@ class Plan:
         replace:  array of d [a, b)   =  array of s [a, b) as it was when the round started
     ```
 
-    A slice that a rank receives in a round is not sent by it in that round. Empty transfers are left out; empty rounds are not, so
-    the number of rounds does not depend on the length. Rounds are generated lazily: a ring of 4,096 ranks has 33 million transfers.
+    A slice that a rank receives in a round is not sent by it in that round. Empty transfers are
+    left out; empty rounds are not, so the number of rounds does not depend on the length. Rounds
+    are generated lazily: a ring of 4,096 ranks has 33 million transfers.
 
     Example:
         >>> Plan(2, 3, lambda: iter([transfers([0], [1], [0], [3], add=True)])).rounds()[0].tolist()
@@ -39,7 +48,9 @@ class Plan:
 
     def __post_init__(self) -> None:
         if self.size < 1 or self.length < 0:
-            raise InvalidArgumentError("A plan needs `size` >= 1 and `length` >= 0.", size=self.size, length=self.length)
+            raise InvalidArgumentError(
+                "A plan needs `size` >= 1 and `length` >= 0.", size=self.size, length=self.length
+            )
 
     def __iter__(self) -> Iterator[np.ndarray]:
         return self.make_rounds()
@@ -49,13 +60,18 @@ class Plan:
         return list(self.make_rounds())
 
     def placed(self, ranks: Sequence[int], start: int, size: int, length: int) -> Plan:
-        """Embeds the plan in a job of `size` ranks: rank i becomes `ranks[i]`, and its array starts at `start` of `length`."""
+        """Embeds the plan in a job of `size` ranks: rank i becomes `ranks[i]`, and its array starts
+        at `start` of `length`.
+        """
         names = np.asarray(ranks, np.int32)
 
         def rounds() -> Iterator[np.ndarray]:
             for before in self:
                 after = before.copy()
-                after["source"], after["destination"] = names[before["source"]], names[before["destination"]]
+                after["source"], after["destination"] = (
+                    names[before["source"]],
+                    names[before["destination"]],
+                )
                 after["start"] += start
                 after["stop"] += start
                 yield after
@@ -63,21 +79,36 @@ class Plan:
         return Plan(size, length, rounds)
 
 
-def transfers(source: ArrayLike, destination: ArrayLike, start: ArrayLike, stop: ArrayLike, add: bool) -> np.ndarray:
-    """Creates a round without empty transfers; the arguments are arrays of equal length, or scalars."""
+def transfers(
+    source: ArrayLike, destination: ArrayLike, start: ArrayLike, stop: ArrayLike, add: bool
+) -> np.ndarray:
+    """Creates a round without empty transfers.
+
+    The arguments are arrays of equal length, or scalars.
+    """
     result = np.empty(np.broadcast(source, destination, start, stop).shape, TRANSFER)
-    result["source"], result["destination"], result["start"], result["stop"], result["add"] = source, destination, start, stop, add
+    result["source"], result["destination"], result["start"], result["stop"], result["add"] = (
+        source,
+        destination,
+        start,
+        stop,
+        add,
+    )
     return result[result["start"] < result["stop"]]
 
 
 def there_and_back(plan: Plan) -> Plan:
-    """Completes a reduction to an all-reduce: runs the plan, then its rounds in reverse order and direction."""
+    """Completes a reduction to an all-reduce: runs the plan, then its rounds in reverse order and
+    direction.
+    """
 
     def rounds() -> Iterator[np.ndarray]:
         there = plan.rounds()
         yield from there
         for sent in reversed(there):
-            back = transfers(sent["destination"], sent["source"], sent["start"], sent["stop"], add=False)
+            back = transfers(
+                sent["destination"], sent["source"], sent["start"], sent["stop"], add=False
+            )
             yield back[np.argsort(back["source"], kind="stable")]
 
     return Plan(plan.size, plan.length, rounds)
@@ -99,13 +130,19 @@ def side_by_side(*plans: Plan) -> Plan:
     return Plan(plans[0].size, plans[0].length, rounds)
 
 
-def in_each(group_plan: Callable[[int, int], Plan], groups: Sequence[Sequence[int]], length: int) -> Plan:
+def in_each(
+    group_plan: Callable[[int, int], Plan], groups: Sequence[Sequence[int]], length: int
+) -> Plan:
     """Runs a plan concurrently in each subgroup of a partition of all ranks."""
     size = sum(map(len, groups))
-    return side_by_side(*(group_plan(len(ranks), length).placed(ranks, 0, size, length) for ranks in groups))
+    return side_by_side(
+        *(group_plan(len(ranks), length).placed(ranks, 0, size, length) for ranks in groups)
+    )
 
 
-def on_all(flat_plan: Callable[[int, int], Plan], hosts: Sequence[Sequence[int]], length: int) -> Plan:
+def on_all(
+    flat_plan: Callable[[int, int], Plan], hosts: Sequence[Sequence[int]], length: int
+) -> Plan:
     """Runs a flat plan on all ranks, ordered so that those of a host are neighbours."""
     ranks = [rank for host in hosts for rank in host]
     return flat_plan(len(ranks), length).placed(ranks, 0, len(ranks), length)

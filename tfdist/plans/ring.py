@@ -8,7 +8,8 @@ from tfdist.plans.plan import in_turn, Plan, shard_bounds, transfers
 
 
 def ring(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks: a reduce-scatter, then an all-gather around a ring.
+    """All-reduce of `length` elements over p = `size` ranks: a reduce-scatter, then an all-gather
+    around a ring.
 
     ```
     p = 4, shards A B C D                      each rank sends one shard to the next rank in each round
@@ -24,20 +25,24 @@ def ring(size: int, length: int) -> Plan:
     add         F>1  A>2  B>3  C>4  D>5  E>0   ...   replace   A>1  B>2  C>3  D>4  E>5  F>0   ...
     ```
 
-    Cost: `2(p - 1)` rounds; over all ranks `2(p - 1) * length` elements, from each `2(p - 1) / p * length`.
+    Cost: `2(p - 1)` rounds; over all ranks `2(p - 1) * length` elements, from each
+    `2(p - 1) / p * length`.
 
     Example:
         >>> [r.tolist() for r in ring(2, 3)]
         [[(0, 1, 1, 3, True), (1, 0, 0, 1, True)], [(0, 1, 0, 1, False), (1, 0, 1, 3, False)]]
 
     Reference:
-        Thakur, Rabenseifner and Gropp 2005, "Optimization of collective communication operations in MPICH", section 4.
+        Thakur, Rabenseifner and Gropp 2005, "Optimization of collective communication operations in
+        MPICH", section 4.
     """
     return in_turn(ring_reduce_scatter(size, length), ring_all_gather(size, length))
 
 
 def ring_reduce_scatter(size: int, length: int) -> Plan:
-    """The first half of `ring`: rank i ends with the sum of shard i of `shard_bounds(length, size)`."""
+    """The first half of `ring`: rank i ends with the sum of shard i of
+    `shard_bounds(length, size)`.
+    """
     return Plan(size, length, lambda: _rounds(size, length, first=1, add=True))
 
 

@@ -1,4 +1,6 @@
-"""Cuts the graph of a step into segments that XLA compiles, between the operations that must run outside of it."""
+"""Cuts the graph of a step into segments that XLA compiles, between the operations that must run
+outside of it.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -24,9 +26,10 @@ def plan_segments(nodes: Sequence[Node]) -> list[list[int]]:
                '------ segment ------'                  '- segment -'
     ```
 
-    Each node gets a level, which rises along each edge that enters a segment from outside. A node outside of XLA gets the lowest
-    level that it can have, so that messages leave early. All others get the highest: then the forward pass stays with the backward
-    pass, although it need not wait for the barrier, and optimizer state is read where it is updated. A segment is the nodes of one
+    Each node gets a level, which rises along each edge that enters a segment from outside. A node
+    outside of XLA gets the lowest level that it can have, so that messages leave early. All others
+    get the highest: then the forward pass stays with the backward pass, although it need not wait
+    for the barrier, and optimizer state is read where it is updated. A segment is the nodes of one
     level and device.
 
     Example:
@@ -41,7 +44,9 @@ def plan_segments(nodes: Sequence[Node]) -> list[list[int]]:
 
     lowest: list[int] = []
     for index, node in enumerate(nodes):
-        lowest.append(max((lowest[source] + rise(source, index) for source in node.needs), default=0))
+        lowest.append(
+            max((lowest[source] + rise(source, index) for source in node.needs), default=0)
+        )
     levels = [max(lowest, default=0)] * len(nodes)
     for index in reversed(range(len(nodes))):
         if nodes[index].device is None:

@@ -9,12 +9,16 @@ MIN_TABLE_BYTES = 16 * 2**20
 
 
 def min_sharded_bytes(fusion_bytes: int) -> int:
-    """A smaller variable stays replicated: its three messages in each step would cost more than its memory."""
+    """A smaller variable stays replicated: its three messages in each step would cost more than its
+    memory.
+    """
     return fusion_bytes // 256
 
 
 class Layout(NamedTuple):
-    """A tensor as a matrix, of which each rank has a run of rows. Only the last ranks may have fewer, or none.
+    """A tensor as a matrix, of which each rank has a run of rows.
+
+    Only the last ranks may have fewer, or none.
 
     Example:
         >>> [Layout.of((10, 4), 3).rows_of(place) for place in range(3)]
@@ -27,17 +31,28 @@ class Layout(NamedTuple):
 
     @classmethod
     def of(cls, shape: Sequence[int], ranks: int) -> "Layout":
-        """A matrix keeps its rows, so that they can be looked up; any other tensor is divided by elements."""
-        return cls(shape[0], shape[1], ranks) if len(shape) == 2 and shape[0] >= ranks else cls(math.prod(shape), 1, ranks)
+        """A matrix keeps its rows, so that they can be looked up; any other tensor is divided by
+        elements.
+        """
+        return (
+            cls(shape[0], shape[1], ranks)
+            if len(shape) == 2 and shape[0] >= ranks
+            else cls(math.prod(shape), 1, ranks)
+        )
 
     @property
     def padded_rows(self) -> int:
-        """The rows of each rank's message. Its elements are even in number, since 16-bit floats travel in pairs."""
+        """The rows of each rank's message.
+
+        Its elements are even in number, since 16-bit floats travel in pairs.
+        """
         rows = -(-self.rows // self.ranks)
         return rows + rows * self.width % 2
 
     def rows_of(self, place: int) -> range:
-        return range(min(place * self.padded_rows, self.rows), min((place + 1) * self.padded_rows, self.rows))
+        return range(
+            min(place * self.padded_rows, self.rows), min((place + 1) * self.padded_rows, self.rows)
+        )
 
     def span_of(self, rows: range) -> range:
         """The elements of some rows in the flattened tensor."""
@@ -45,11 +60,15 @@ class Layout(NamedTuple):
 
 
 def backup_ranks(hosts: Sequence[str]) -> list[int]:
-    """The rank that keeps a copy of each rank's shards: one of another host, unless its own has more than half of all ranks.
+    """The rank that keeps a copy of each rank's shards: one of another host, unless its own has
+    more than half of all ranks.
 
     Example:
         >>> backup_ranks("aabb"), backup_ranks("aaa")
         ([2, 3, 0, 1], [1, 2, 0])
     """
-    order, shift = sorted(range(len(hosts)), key=hosts.__getitem__), max(map(hosts.count, hosts)) % len(hosts) or 1
+    order, shift = (
+        sorted(range(len(hosts)), key=hosts.__getitem__),
+        max(map(hosts.count, hosts)) % len(hosts) or 1,
+    )
     return [order[(order.index(rank) + shift) % len(order)] for rank in range(len(order))]

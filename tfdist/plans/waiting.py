@@ -8,8 +8,17 @@ _STEPS = 240
 BACKWARD = 2 / 3  # the backward pass's share of a step, with which the all-reduce can overlap
 
 
-def mean_step_s(ranks: int, step_s: float, spread_s: float, reduce_s: float, *, every_steps: int = 1, staleness: int = 0) -> float:
-    """Simulates a few hundred steps of ranks that wait for each other, and returns the mean step time.
+def mean_step_s(
+    ranks: int,
+    step_s: float,
+    spread_s: float,
+    reduce_s: float,
+    *,
+    every_steps: int = 1,
+    staleness: int = 0,
+) -> float:
+    """Simulates a few hundred steps of ranks that wait for each other, and returns the mean step
+    time.
 
     ```
     rank k starts step t      after its step t - 1, and after the all-reduce of step t - 1 - s if there was one
@@ -18,7 +27,8 @@ def mean_step_s(ranks: int, step_s: float, spread_s: float, reduce_s: float, *, 
     c: reduce_s    H: every_steps, the steps between exchanges    s: staleness, the steps until a result is applied
     ```
 
-    `step_s` is the mean compute time of a step, and `spread_s` its standard deviation over steps and ranks.
+    `step_s` is the mean compute time of a step, and `spread_s` its standard deviation over steps
+    and ranks.
 
     Example:
         >>> round(mean_step_s(4, step_s=0.1, spread_s=0, reduce_s=0.4, every_steps=8), 3)
@@ -31,5 +41,9 @@ def mean_step_s(ranks: int, step_s: float, spread_s: float, reduce_s: float, *, 
     for step, step_times in enumerate(times, 1):
         done = np.maximum(done, arrived[-1 - staleness]) + step_times
         is_sent = step % every_steps == 0
-        arrived.append(max(done.max(), max(done.max() - overlap_s, arrived[-1]) + reduce_s) if is_sent else arrived[-1])
+        arrived.append(
+            max(done.max(), max(done.max() - overlap_s, arrived[-1]) + reduce_s)
+            if is_sent
+            else arrived[-1]
+        )
     return float(max(done.max(), arrived[-1] if staleness == 0 else 0.0)) / steps

@@ -16,7 +16,9 @@ from tfdist.preemption.signals import DeferredSignals
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
-_current: contextvars.ContextVar[PreemptionHandler | None] = contextvars.ContextVar("tfdist_preemption", default=None)
+_current: contextvars.ContextVar[PreemptionHandler | None] = contextvars.ContextVar(
+    "tfdist_preemption", default=None
+)
 
 
 class PreemptionHandler:
@@ -32,7 +34,11 @@ class PreemptionHandler:
     """
 
     def __init__(self, call: Call, coordinator: Coordinator) -> None:
-        self._call, self._coordinator, self._runner = call, coordinator, runner_of(call.model.distribute_strategy)
+        self._call, self._coordinator, self._runner = (
+            call,
+            coordinator,
+            runner_of(call.model.distribute_strategy),
+        )
         self._signals = DeferredSignals(lambda: setattr(coordinator, "is_preempted", True))
         self._savers: list[Callable[[], None]] = []
         self._is_active = self._stops_within_epoch = False
@@ -44,7 +50,11 @@ class PreemptionHandler:
         try:
             yield
             if self._signals.received or (self._is_due() and not self._coordinator.is_elastic):
-                _log.warning("Preempted as `fit` ended: exiting with code %d. Restart the script to run the rest of it.", PREEMPTED)
+                _log.warning(
+                    "Preempted as `fit` ended: exiting with code %d. Restart the script to run "
+                    "the rest of it.",
+                    PREEMPTED,
+                )
                 record_outcome("interrupted", only_after="saving")
                 raise self._exit()
         finally:
@@ -56,49 +66,81 @@ class PreemptionHandler:
                     self._coordinator.is_preempted = self._coordinator.is_any_preempted = False
 
     def begin_epoch(self) -> None:
-        """Takes over the signals. Before the first epoch nothing can be lost, and callbacks may install their own handlers."""
-        if self._call.callbacks is None:  # under another strategy, Keras reads a batch to build the model
+        """Takes over the signals.
+
+        Before the first epoch nothing can be lost, and callbacks may install their own handlers.
+        """
+        # Under another strategy, Keras reads a batch to build the model.
+        if self._call.callbacks is None:
             return
-        self._savers = [each.on_preemption for each in self._call.callbacks.callbacks if hasattr(each, "on_preemption")]
+        self._savers = [
+            each.on_preemption
+            for each in self._call.callbacks.callbacks
+            if hasattr(each, "on_preemption")
+        ]
         self._is_active = bool(self._savers) or self._coordinator.is_elastic
         if self._is_active:
             self._signals.install(over_handlers=bool(self._savers))
-            self._stops_within_epoch = not self._runner.sync.has_client_data  # a rank may have finished its clients
+            # A rank may have finished its clients.
+            self._stops_within_epoch = not self._runner.sync.has_client_data
 
     def end_steps(self) -> None:
         """After all callbacks' `on_train_batch_end`."""
         if not self._stops_within_epoch:
             return
         coordinator = self._coordinator
-        if self._runner.sync.has_local_steps and coordinator.monitor.end_local_step(wants_barrier=coordinator.is_preempted):
+        if self._runner.sync.has_local_steps and coordinator.monitor.end_local_step(
+            wants_barrier=coordinator.is_preempted
+        ):
             coordinator.barrier("stop for a preemption")  # the round's own may be minutes away
         # An epoch's last step is saved with the epoch, or resuming would have to replay it.
-        if self._is_due() and not self._call.epochs.execution()[1] and not batches_of_update(self._call.model.optimizer)[0]:
+        if (
+            self._is_due()
+            and not self._call.epochs.execution()[1]
+            and not batches_of_update(self._call.model.optimizer)[0]
+        ):
             self._stop()
 
     def end_epoch(self, callbacks: object) -> None:
-        """After all callbacks' `on_epoch_end`. A `fit` that stops early anyway runs to its end, or a restart would train on."""
-        if callbacks is self._call.callbacks and self._is_due() and not self._call.model.stop_training:
+        """After all callbacks' `on_epoch_end`.
+
+        A `fit` that stops early anyway runs to its end, or a restart would train on.
+        """
+        if (
+            callbacks is self._call.callbacks
+            and self._is_due()
+            and not self._call.model.stop_training
+        ):
             self._stop()
 
     def _is_due(self) -> bool:
-        if not self._is_active or not (self._coordinator.is_preempted or self._coordinator.is_any_preempted):
+        if not self._is_active or not (
+            self._coordinator.is_preempted or self._coordinator.is_any_preempted
+        ):
             return False
         return self._coordinator.is_any_preempted or self._runner.group.global_world.size == 1
 
     def _stop(self) -> None:
-        getattr(self._call.callbacks, "_flush_futures", lambda: None)()  # Keras 3 may run `on_train_batch_end` in other threads
+        # Keras 3 may run `on_train_batch_end` in other threads.
+        getattr(self._call.callbacks, "_flush_futures", lambda: None)()
         if self._runner.recovery.remove_preempted():
             return
-        getattr(self._call.model, "tfdist_end_epoch", lambda: None)()  # a pipeline drains, and gathers its weights
+        # A pipeline drains, and gathers its weights.
+        getattr(self._call.model, "tfdist_end_epoch", lambda: None)()
         for save in self._savers:
             save()
         if self._coordinator.is_elastic:
             record_outcome("interrupted")
         if self._runner.group.rank == 0:
-            saved, lost = "Restart the script to resume from the checkpoint.", "CheckpointAndResume would have saved the training."
-            _log.warning("Preempted: exiting with code %d. %s", PREEMPTED, saved if self._savers else lost)
-        self._coordinator.barrier("exit after a preemption")  # launchers kill all ranks when the first exits
+            saved, lost = (
+                "Restart the script to resume from the checkpoint.",
+                "CheckpointAndResume would have saved the training.",
+            )
+            _log.warning(
+                "Preempted: exiting with code %d. %s", PREEMPTED, saved if self._savers else lost
+            )
+        # Launchers kill all ranks when the first exits.
+        self._coordinator.barrier("exit after a preemption")
         self._runner.recovery.leave()
         raise self._exit()
 

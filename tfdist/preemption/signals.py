@@ -11,7 +11,10 @@ _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 
 
 class DeferredSignals:
-    """Records SIGTERM and SIGUSR1. The script's own handlers run afterwards, since one that exits would prevent the checkpoint."""
+    """Records SIGTERM and SIGUSR1.
+
+    The script's own handlers run afterwards, since one that exits would prevent the checkpoint.
+    """
 
     def __init__(self, on_signal: Callable[[], None]) -> None:
         self.received: dict[int, FrameType | None] = {}
@@ -19,12 +22,16 @@ class DeferredSignals:
         self._previous: dict[int, Callable[[int, FrameType | None], object] | int] = {}
 
     def install(self, *, over_handlers: bool) -> None:
-        """Takes over the signals that would kill the process, and if asked those that the script handles; may be repeated."""
+        """Takes over the signals that would kill the process, and if asked those that the script
+        handles; may be repeated.
+        """
         if threading.current_thread() is not threading.main_thread():  # Python allows no other
             return
         for number in _SIGNALS:
             handler = signal.getsignal(number)
-            if handler is signal.SIG_DFL or (over_handlers and callable(handler) and handler != self._record):
+            if handler is signal.SIG_DFL or (
+                over_handlers and callable(handler) and handler != self._record
+            ):
                 self._previous[number] = handler
                 signal.signal(number, self._record)
 
@@ -40,7 +47,9 @@ class DeferredSignals:
                     signal.signal(number, handler)
 
     def ignore_at_exit(self) -> None:
-        """Keeps a signal that reaches this rank later than the others from replacing its exit code."""
+        """Keeps a signal that reaches this rank later than the others from replacing its exit
+        code.
+        """
         for number in self._previous:
             atexit.register(signal.signal, number, signal.SIG_IGN)
 

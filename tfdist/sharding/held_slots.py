@@ -21,7 +21,9 @@ UNSHARDED = (1, -1)
 class Redundant(Owned):
     """Held by the ranks on which it is not empty, so that a snapshot also restores who holds it."""
 
-    def __init__(self, slot: tf.Variable, role: tf.Variable, is_by_host: Callable[[], bool]) -> None:
+    def __init__(
+        self, slot: tf.Variable, role: tf.Variable, is_by_host: Callable[[], bool]
+    ) -> None:
         self._copy, self._role, self._is_by_host = first_copy(slot), role, is_by_host
 
     @property
@@ -33,7 +35,8 @@ class Redundant(Owned):
         return is_filled(self._copy)
 
     def local_range(self, variable: tf.Variable) -> range:
-        is_borrowed = self._is_by_host() and not self._role.numpy()[0]  # `model.save` has filled it with another host's values
+        # `model.save` has filled it with another host's values.
+        is_borrowed = self._is_by_host() and not self._role.numpy()[0]
         return range(0) if is_borrowed else super().local_range(variable)
 
     def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
@@ -52,10 +55,15 @@ def free(shard: Slots) -> None:
     """Empties the slots, in a graph or eagerly."""
     for copy in (copy for slot in shard for copy in copies(slot)):
         with tf.device(copy.device):
-            empty = tf.raw_ops.PlaceholderWithDefault(input=tf.zeros([0, *copy.shape[1:]], copy.dtype), shape=None)
+            empty = tf.raw_ops.PlaceholderWithDefault(
+                input=tf.zeros([0, *copy.shape[1:]], copy.dtype), shape=None
+            )
             tf.raw_ops.AssignVariableOp(resource=copy.handle, value=empty)
 
 
 def is_filled(copy: tf.Variable) -> bool:
     """Whether a copy has its values, and was not freed."""
-    return bool(copy.shape == tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64).numpy().tolist())
+    return bool(
+        copy.shape
+        == tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64).numpy().tolist()
+    )

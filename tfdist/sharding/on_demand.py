@@ -15,21 +15,32 @@ _DONE = -1
 
 
 class OnDemandState:
-    """In each round every rank names the slot that it needs, or says that it is done, and the owners broadcast those slots."""
+    """In each round every rank names the slot that it needs, or says that it is done, and the
+    owners broadcast those slots.
+    """
 
     def __init__(self, slots: Sequence[tf.Variable], group: ProcessGroup) -> None:
         placed = [(slot, placement_of(slot)) for slot in slots]
-        self._slots = [(slot, placement) for slot, placement in placed if isinstance(placement, Owned) and placement.fetch is None]
+        self._slots = [
+            (slot, placement)
+            for slot, placement in placed
+            if isinstance(placement, Owned) and placement.fetch is None
+        ]
         self._group, self._is_broken = group, False
         self._last: dict[int, tf.Variable] = {}
 
     @contextlib.contextmanager
     def readable(self) -> Iterator[None]:
-        """All ranks enter it, and leave it once the last has read what it needs. Within another one it does nothing."""
+        """All ranks enter it, and leave it once the last has read what it needs.
+
+        Within another one it does nothing.
+        """
         if not self._slots:
             yield
             return
-        self._group.barrier(lambda: "save the sharded optimizer state; within `fit`, all ranks must save")
+        self._group.barrier(
+            lambda: "save the sharded optimizer state; within `fit`, all ranks must save"
+        )
         for index, (_, placement) in enumerate(self._slots):
             placement.fetch = functools.partial(self._fetch, index)
         try:
@@ -51,12 +62,19 @@ class OnDemandState:
     def _round(self, wanted: int) -> bool:
         """Returns whether any rank has needed a slot."""
         self._last, self._is_broken = {}, True
-        indices = set(self._group.all_gather_stacked(np.array(wanted), "serve optimizer state to the ranks that save").tolist())
+        indices = set(
+            self._group.all_gather_stacked(
+                np.array(wanted), "serve optimizer state to the ranks that save"
+            ).tolist()
+        )
         for index in sorted(indices - {_DONE}):
             slot, placement = self._slots[index]
             if index == wanted:
-                with tf.device("CPU:0"):  # unlike `tf.Variable`, this class is not distributed by the strategy
-                    self._last[index] = ResourceVariable(tf.zeros(slot.shape, slot.dtype), trainable=False)
+                # Unlike `tf.Variable`, this class is not distributed by the strategy.
+                with tf.device("CPU:0"):
+                    self._last[index] = ResourceVariable(
+                        tf.zeros(slot.shape, slot.dtype), trainable=False
+                    )
             placement.gather_into(slot, self._group, [self._last[index]] if index == wanted else [])
         self._is_broken = False
         return indices != {_DONE}

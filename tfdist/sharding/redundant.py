@@ -32,7 +32,8 @@ _Result = TypeVar("_Result")
 
 
 class RedundantSharding(Updater):
-    """Shards the optimizer state so that it survives the loss of any rank, or of any host if there are several.
+    """Shards the optimizer state so that it survives the loss of any rank, or of any host if there
+    are several.
 
     ```
     a step          gradients are all-reduced
@@ -41,8 +42,9 @@ class RedundantSharding(Updater):
     ranks change    shards are copied to their new holders          the graph stays: nothing is traced or compiled for it
     ```
 
-    Every operation here changes shards before its last collective. So once any rank has committed it, all have their new shards.
-    With local steps each host has a holder, whose values are its own until ranks change; then all take the first that is left.
+    Every operation here changes shards before its last collective. So once any rank has committed
+    it, all have their new shards. With local steps each host has a holder, whose values are its own
+    until ranks change; then all take the first that is left.
     """
 
     has_local_state = False
@@ -70,39 +72,63 @@ class RedundantSharding(Updater):
         self.before_step()
         self.rebalance()
 
-    def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
+    def update(
+        self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]
+    ) -> _Result:
         with tf.init_scope():
             check_slots(optimizer)
-            if (call := current_call()) is not None and call.method == "fit":  # this step may have built it
+            # This step may have built it.
+            if (call := current_call()) is not None and call.method == "fit":
                 self.release(call.model.optimizer)
         shards = _by_weight(optimizer)
         sharded = [(gradient, weight) for gradient, weight in pairs if id(weight) in shards]
         with outside_xla():  # it would compile an update when a rank first takes it over
             replica = self._group.local_shards()[0][0]
-            terms = [[_update_if_held(pair, shards[id(pair[1])], apply, replica)] for pair in sharded]
+            terms = [
+                [_update_if_held(pair, shards[id(pair[1])], apply, replica)] for pair in sharded
+            ]
         weights = [weight for _, weight in sharded]
-        reduce = (lambda _: self._of_host(weights, shards)) if self._group.is_isolated else self._runner.all_reduce
-        for weight, new in zip(weights, self._group.mirror(reduce(terms), weights) if terms else (), strict=True):
+        reduce = (
+            (lambda _: self._of_host(weights, shards))
+            if self._group.is_isolated
+            else self._runner.all_reduce
+        )
+        for weight, new in zip(
+            weights, self._group.mirror(reduce(terms), weights) if terms else (), strict=True
+        ):
             for copy, value in zip(copies(weight), self._runner.context.copies(new), strict=True):
                 with tf.device(copy.device):
                     copy.assign(value)
         return apply([(gradient, weight) for gradient, weight in pairs if id(weight) not in shards])
 
-    def _of_host(self, weights: Sequence[tf.Variable], shards: Mapping[int, Slots]) -> list[tf.Tensor]:
-        """The new weights of a local step: the mean over the holders in reach, or this rank's own if there is none."""
+    def _of_host(
+        self, weights: Sequence[tf.Variable], shards: Mapping[int, Slots]
+    ) -> list[tf.Tensor]:
+        """The new weights of a local step: the mean over the holders in reach, or this rank's own
+        if there is none.
+        """
         with outside_xla():
-            dtype = tf.float64 if any(weight.dtype == tf.float64 for weight in weights) else tf.float32
+            dtype = (
+                tf.float64 if any(weight.dtype == tf.float64 for weight in weights) else tf.float32
+            )
             own = [tf.cast(first_copy(weight).read_value(), dtype) for weight in weights]
-            holds = [tf.cast(role_of(shards[id(weight)]).read_value()[0], dtype) for weight in weights]
+            holds = [
+                tf.cast(role_of(shards[id(weight)]).read_value()[0], dtype) for weight in weights
+            ]
             terms = [*map(tf.multiply, own, holds), *holds]
             sums = split(self._runner.sync.sum_over_peers(join(terms)), terms)
             found = zip(weights, own, sums[: len(own)], sums[len(own) :], strict=True)
-            return [tf.cast(tf.where(count > 0, total / count, old), weight.dtype) for weight, old, total, count in found]
+            return [
+                tf.cast(tf.where(count > 0, total / count, old), weight.dtype)
+                for weight, old, total, count in found
+            ]
 
     def _is_by_host(self) -> bool:
         return self._runner.sync.has_local_steps and self._assigned_for is self._group.global_world
 
-    def _plan(self, shards: Sequence[Slots], holders: Sequence[Collection[int]], hosts: Mapping[int, str]) -> list[list[int]]:
+    def _plan(
+        self, shards: Sequence[Slots], holders: Sequence[Collection[int]], hosts: Mapping[int, str]
+    ) -> list[list[int]]:
         if self._runner.sync.has_local_steps and len(set(hosts.values())) > 1:
             return assign_within_hosts(_sizes(shards), hosts)
         return assign_holders(_sizes(shards), holders, hosts)
@@ -110,25 +136,37 @@ class RedundantSharding(Updater):
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
         if not is_running():  # a custom training loop keeps all state on every rank
             return
-        if optimizer is not self._released:  # ranks may have changed while another model was trained
+        # Ranks may have changed while another model was trained.
+        if optimizer is not self._released:
             self._released, self._balanced_for = optimizer, (None, 0)
-        self._shards, hosts = _shards_of(optimizer), dict(enumerate(self._group.global_world.topology.hosts))
+        self._shards, hosts = (
+            _shards_of(optimizer),
+            dict(enumerate(self._group.global_world.topology.hosts)),
+        )
         new = [shard for shard in self._shards if placement_of(shard[0]) in (REPLICATED, PER_RANK)]
         self._assigned_for = self._group.global_world if new else self._assigned_for
         for shard, holders in zip(new, self._plan(new, [hosts] * len(new), hosts), strict=True):
-            self._assign(shard, [0] if self._runner.recovery.is_joining else holders)  # a joining worker is never rank 0
+            # A joining worker is never rank 0.
+            self._assign(shard, [0] if self._runner.recovery.is_joining else holders)
             for slot in shard:
                 set_placement([slot], Redundant(slot, role_of(shard), self._is_by_host))
 
     def before_step(self) -> None:
-        if (call := current_call()) is not None and call.method == "fit" and call.model.optimizer is not self._released:
+        if (
+            (call := current_call()) is not None
+            and call.method == "fit"
+            and call.model.optimizer is not self._released
+        ):
             self.release(call.model.optimizer)  # a callback has trained another model
-        if self._gathered is not None:  # an operation of its own, or the step's snapshot would hold the whole state
+        # An operation of its own, or the step's snapshot would hold the whole state.
+        if self._gathered is not None:
             self.rebalance(is_leaving=False)
 
     def rebalance(self, *, is_leaving: bool | None = None) -> None:
         world, num_restores = self._balanced_for
-        is_balanced = world is self._group.global_world and num_restores == self._runner.state.num_restores
+        is_balanced = (
+            world is self._group.global_world and num_restores == self._runner.state.num_restores
+        )
         if not self._shards or self._runner.recovery.is_joining:
             return
         if is_leaving is not None:  # between two steps
@@ -139,22 +177,41 @@ class RedundantSharding(Updater):
 
     def _rebalance(self, is_leaving: bool) -> None:
         holders, world = self._holders(self._shards), self._group.global_world
-        leaving = self._group.all_gather_stacked(np.array(int(is_leaving)), "assign optimizer state to ranks")
-        hosts = {rank: host for rank, host in enumerate(world.topology.hosts) if leaving.all() or not leaving[rank]}
-        sources = [ranks[:1] for ranks in holders] if self._runner.sync.has_local_steps and not self._is_by_host() else holders
+        leaving = self._group.all_gather_stacked(
+            np.array(int(is_leaving)), "assign optimizer state to ranks"
+        )
+        hosts = {
+            rank: host
+            for rank, host in enumerate(world.topology.hosts)
+            if leaving.all() or not leaving[rank]
+        }
+        sources = (
+            [ranks[:1] for ranks in holders]
+            if self._runner.sync.has_local_steps and not self._is_by_host()
+            else holders
+        )
         self._copy(self._shards, sources, self._plan(self._shards, holders, hosts), self._assign)
         self._assigned_for, self._balanced_for = world, (world, self._runner.state.num_restores)
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
-        # It stays whole until the next step, so that a rank can repeat alone the save of one that is lost meanwhile.
+        # It stays whole until the next step, so that a rank can repeat alone the save of one that
+        # is lost meanwhile.
         runner, (world, num_committed, num_restores) = self._runner, self._gathered_at
-        is_repeated = world is not self._group.global_world and num_committed == runner.recovery.num_committed
-        is_whole = self._gathered is optimizer and (is_repeated or num_restores == runner.state.num_restores)
+        is_repeated = (
+            world is not self._group.global_world and num_committed == runner.recovery.num_committed
+        )
+        is_whole = self._gathered is optimizer and (
+            is_repeated or num_restores == runner.state.num_restores
+        )
         if not is_whole and self._gather(optimizer):
             self._gathered = optimizer
         if self._gathered is optimizer and not (is_whole and is_repeated):
-            self._gathered_at = self._group.global_world, runner.recovery.num_committed, runner.state.num_restores
+            self._gathered_at = (
+                self._group.global_world,
+                runner.recovery.num_committed,
+                runner.state.num_restores,
+            )
         yield
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
@@ -173,14 +230,20 @@ class RedundantSharding(Updater):
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Does nothing: both holders have loaded each shard."""
 
-    def _gather(self, optimizer: keras.optimizers.Optimizer | None, *, of_first: bool = False) -> list[Slots]:
-        """Gives every rank all shards that were released, and returns them; if `of_first`, holders take the first one's too."""
+    def _gather(
+        self, optimizer: keras.optimizers.Optimizer | None, *, of_first: bool = False
+    ) -> list[Slots]:
+        """Gives every rank all shards that were released, and returns them; if `of_first`, holders
+        take the first one's too.
+        """
 
         def send() -> None:
             sources = [ranks[:1] if of_first else ranks for ranks in self._holders(shards)]
             self._copy(shards, sources, [range(self._group.size)] * len(shards))
 
-        shards = [shard for shard in _shards_of(optimizer) if placement_of(shard[0]) is not REPLICATED]
+        shards = [
+            shard for shard in _shards_of(optimizer) if placement_of(shard[0]) is not REPLICATED
+        ]
         if self._runner.recovery.is_joining:  # it has skipped a `fit` that the job had finished
             for copy in (copy for shard in shards for slot in shard for copy in copies(slot)):
                 fill(copy, tf.zeros(copy.shape, copy.dtype))
@@ -190,13 +253,23 @@ class RedundantSharding(Updater):
 
     def _holders(self, shards: Sequence[Slots]) -> list[list[int]]:
         """The ranks that have each shard; all ranks must call it."""
-        held = np.array([all(is_filled(first_copy(slot)) for slot in shard) for shard in shards] + [1], np.int8)  # never empty
-        table = self._group.all_gather_stacked(held, "find the sharded optimizer state; within `fit`, all ranks must save")
+        # Never empty.
+        held = np.array(
+            [all(is_filled(first_copy(slot)) for slot in shard) for shard in shards] + [1], np.int8
+        )
+        table = self._group.all_gather_stacked(
+            held, "find the sharded optimizer state; within `fit`, all ranks must save"
+        )
         holders = [np.flatnonzero(column).tolist() for column in table.T[:-1]]
-        if lost := [variable_path(shard[0]) for shard, ranks in zip(shards, holders, strict=True) if not ranks]:
+        if lost := [
+            variable_path(shard[0])
+            for shard, ranks in zip(shards, holders, strict=True)
+            if not ranks
+        ]:
             raise StateLostError(
-                "Both ranks that held a shard of the optimizer state are lost. Restart the job from a checkpoint of "
-                "CheckpointAndResume; without `shard_optimizer`, every rank holds the whole state.",
+                "Both ranks that held a shard of the optimizer state are lost. Restart the job "
+                "from a checkpoint of CheckpointAndResume; without `shard_optimizer`, every rank "
+                "holds the whole state.",
                 lost_shards=len(lost),
                 variable=lost[0],
             )
@@ -218,9 +291,15 @@ class RedundantSharding(Updater):
         self._group.barrier(lambda: "finish copying optimizer state")
 
     def _send(self, slot: tf.Variable, source: int, receivers: Collection[int]) -> None:
-        rank, local, values = self._group.rank, view_of(first_copy(slot)), np.empty(slot.shape, slot.dtype.as_numpy_dtype)
+        rank, local, values = (
+            self._group.rank,
+            view_of(first_copy(slot)),
+            np.empty(slot.shape, slot.dtype.as_numpy_dtype),
+        )
         for index in chunk_indices(values.shape, values.itemsize):
-            chunk = self._group.broadcast_array(read_chunk(local, index) if rank == source else np.asarray(values[index]), source)
+            chunk = self._group.broadcast_array(
+                read_chunk(local, index) if rank == source else np.asarray(values[index]), source
+            )
             if rank in receivers:
                 values[index] = chunk
         for copy in copies(slot) if rank in receivers else ():
@@ -234,13 +313,17 @@ class RedundantSharding(Updater):
 
 
 def _update_if_held(
-    pair: tuple[Gradient, tf.Variable], shard: Slots, apply: Callable[[Pairs], object], replica: tf.Tensor
+    pair: tuple[Gradient, tf.Variable],
+    shard: Slots,
+    apply: Callable[[Pairs], object],
+    replica: tf.Tensor,
 ) -> tf.Tensor:
     """Returns this rank's term of the new weight."""
     with tf.device("CPU:0"):
         holds, sends = tf.unstack(role_of(shard).read_value())
         is_holder, is_sender = holds > 0, (sends > 0) | ((sends < 0) & (replica == 0))
-    # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must not pass for a holder's.
+    # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must
+    # not pass for a holder's.
     tf.cond(is_holder, lambda: apply([pair]), lambda: free(shard))
     copy = first_copy(pair[1])
     with tf.device(copy.device):

@@ -16,30 +16,53 @@ from tfdist.errors import UnsupportedError
 _Callback = TypeVar("_Callback", bound="keras.callbacks.Callback")
 _PLAIN = (bool, int, float, type(None))
 # The state of Keras's built-in callbacks; their other attributes are arguments of this run.
-_KERAS_STATE = ("best", "best_epoch", "cooldown_counter", "epochs_since_last_save", "stopped_epoch", "wait")
-_BASE_ATTRIBUTES = frozenset({"model", "_model", "params", "validation_data", "_chief_worker_only", "_supports_tf_logs"})
+_KERAS_STATE = (
+    "best",
+    "best_epoch",
+    "cooldown_counter",
+    "epochs_since_last_save",
+    "stopped_epoch",
+    "wait",
+)
+_BASE_ATTRIBUTES = frozenset(
+    {"model", "_model", "params", "validation_data", "_chief_worker_only", "_supports_tf_logs"}
+)
 
 
 def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
-    """Each callback's class name and state: from `get_state`, or the counters and best values of a built-in callback."""
+    """Each callback's class name and state: from `get_state`, or the counters and best values of a
+    built-in callback.
+    """
     return [{"class": type(callback).__name__, "state": _state(callback)} for callback in callbacks]
 
 
 def collect_replicated(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
-    """The state that a joining worker must share with the others, so that all save, measure or stop in the same step."""
-    return [{"class": type(each).__name__, "state": _replicated_state(each)} for each in callbacks if _is_replicated(each)]
+    """The state that a joining worker must share with the others, so that all save, measure or stop
+    in the same step.
+    """
+    return [
+        {"class": type(each).__name__, "state": _replicated_state(each)}
+        for each in callbacks
+        if _is_replicated(each)
+    ]
 
 
 def check_serializable(states: Iterable[dict[str, object]]) -> None:
-    """Raises `UnsupportedError`, naming the callback, if a collected state cannot be sent to another rank."""
+    """Raises `UnsupportedError`, naming the callback, if a collected state cannot be sent to
+    another rank.
+    """
     for each in states:
         try:
             dumps(each["state"], TENSOR_CODECS)
         except UnsupportedError as error:
-            raise UnsupportedError(f"Change the state of the callback {each['class']}. {error}") from error
+            raise UnsupportedError(
+                f"Change the state of the callback {each['class']}. {error}"
+            ) from error
 
 
-def restore_replicated(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
+def restore_replicated(
+    callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]
+) -> None:
     """Loads what `collect_replicated` returned on another rank."""
     for callback, state in _with_states(filter(_is_replicated, callbacks), states):
         vars(callback).update(state)
@@ -58,7 +81,9 @@ def _is_replicated(callback: keras.callbacks.Callback) -> bool:
     return is_built_in or getattr(callback, "is_replicated", False)
 
 
-def restore(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]) -> None:
+def restore(
+    callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]
+) -> None:
     """Loads what `collect` returned."""
     for callback, state in _with_states(callbacks, states):
         if hasattr(callback, "set_state"):
@@ -67,7 +92,9 @@ def restore(callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict
             vars(callback).update(state)
 
 
-def _with_states(callbacks: Iterable[_Callback], states: Sequence[dict[str, Any]]) -> Iterator[tuple[_Callback, dict[str, object]]]:
+def _with_states(
+    callbacks: Iterable[_Callback], states: Sequence[dict[str, Any]]
+) -> Iterator[tuple[_Callback, dict[str, object]]]:
     """Pairs callbacks with saved states by class and order, and skips those without one."""
     left = list(states)
     for callback in callbacks:
@@ -81,12 +108,15 @@ def _with_states(callbacks: Iterable[_Callback], states: Sequence[dict[str, Any]
 def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None:
     """Warns once about user callbacks that have attributes but no `get_state`."""
     known = (keras.__name__, __name__.partition(".")[0])
-    others = (each for each in callbacks if _package(each) not in known and not hasattr(each, "get_state"))
+    others = (
+        each for each in callbacks if _package(each) not in known and not hasattr(each, "get_state")
+    )
     names = sorted({type(each).__name__ for each in others if vars(each).keys() - _BASE_ATTRIBUTES})
     if names:
         warnings.warn(
-            f"These callbacks have attributes that a checkpoint does not hold: {', '.join(names)}. Define `get_state()`, which "
-            "returns a dictionary of plain values, and `set_state(state)`.",
+            "These callbacks have attributes that a checkpoint does not hold: "
+            f"{', '.join(names)}. Define `get_state()`, which returns a dictionary of plain "
+            "values, and `set_state(state)`.",
             stacklevel=2,
         )
 
@@ -97,8 +127,13 @@ def _state(callback: keras.callbacks.Callback) -> dict[str, object] | None:
     if _package(callback) != keras.__name__:
         return None
     state = {name: value for name, value in vars(callback).items() if name in _KERAS_STATE}
-    found = {name: value for name, value in state.items() if isinstance(value, (*_PLAIN, np.number))}
-    return {name: value.item() if isinstance(value, np.number) else value for name, value in found.items()}
+    found = {
+        name: value for name, value in state.items() if isinstance(value, (*_PLAIN, np.number))
+    }
+    return {
+        name: value.item() if isinstance(value, np.number) else value
+        for name, value in found.items()
+    }
 
 
 def _package(callback: keras.callbacks.Callback) -> str:

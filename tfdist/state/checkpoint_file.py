@@ -1,4 +1,6 @@
-"""The files of a checkpoint: their names and their format, which docs/guides/checkpointing.md describes."""
+"""The files of a checkpoint: their names and their format, which docs/guides/checkpointing.md
+describes.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +23,22 @@ FORMAT = 4
 READABLE_FORMATS = (2, 3, FORMAT)
 BLOCK_BYTES = 2**21
 About: TypeAlias = dict[str, Any]
-"""JSON metadata: the format, the training position, the model's signature, callback states, and where each array is."""
+"""JSON metadata: the format, the training position, the model's signature, callback states, and
+where each array is.
+"""
 _ABOUT = "__about__.npy"  # as in earlier formats, so that their readers say that this one is newer
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"
 _SHARD = r"[0-9a-f-]+\.\d+\.shard"
-_LEFTOVER = rf"{_STEM}\.(tmp|{_SHARD})|\.+{_STEM}\.(tfdist|{_SHARD})\..+\.tmp"  # users may name their files by epoch too
+# Users may name their files by epoch too.
+_LEFTOVER = rf"{_STEM}\.(tmp|{_SHARD})|\.+{_STEM}\.(tfdist|{_SHARD})\..+\.tmp"
 
 
 class Shard(NamedTuple):
-    """The part of an array that this rank holds. The spans of all ranks cover the array, and are equal or disjoint."""
+    """The part of an array that this rank holds.
+
+    The spans of all ranks cover the array, and are equal or disjoint.
+    """
 
     values: npt.ArrayLike  # in any shape; a tensor is copied only by the rank that writes it
     shape: tuple[int, ...]  # of the whole
@@ -74,12 +82,16 @@ def blocks(about: About, names: Iterable[str] | None = None) -> Iterator[Block]:
         itemsize = np.dtype(entry["dtype"]).itemsize
         length = max(1, about["block_bytes"] // itemsize)
         for start, stop, rank in entry["shards"]:
-            spans = (range(first, min(first + length, stop)) for first in range(start, stop, length))
+            spans = (
+                range(first, min(first + length, stop)) for first in range(start, stop, length)
+            )
             yield from (Block(name, span, rank, len(span) * itemsize) for span in spans)
 
 
 def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
-    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's type codes cannot name those."""
+    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's
+    type codes cannot name those.
+    """
     return dtype.isbuiltin == 2
 
 
@@ -93,7 +105,9 @@ def file_name(about: About, rank: int = 0) -> str:
 def committed(names: Iterable[str]) -> list[str]:
     """The checkpoints among the files of a folder, the newest last."""
     found = [match for name in names if (match := re.fullmatch(rf"{_STEM}\.tfdist", name))]
-    return [match[0] for match in sorted(found, key=lambda match: (int(match[1]), int(match[2] or 0)))]
+    return [
+        match[0] for match in sorted(found, key=lambda match: (int(match[1]), int(match[2] or 0)))
+    ]
 
 
 def leftovers(names: Iterable[str], kept: Iterable[str]) -> list[str]:
@@ -103,7 +117,9 @@ def leftovers(names: Iterable[str], kept: Iterable[str]) -> list[str]:
     return [name for name in ours if name.endswith(".tmp") or name.partition(".")[0] not in stems]
 
 
-def write_archive(file: BinaryIO, contents: Iterable[tuple[Block, np.ndarray]], about: str = "") -> None:
+def write_archive(
+    file: BinaryIO, contents: Iterable[tuple[Block, np.ndarray]], about: str = ""
+) -> None:
     """Streams blocks into a file, followed by the metadata if there is any."""
     with zipfile.ZipFile(file, "w") as archive:
         for block, values in contents:
@@ -114,7 +130,10 @@ def write_archive(file: BinaryIO, contents: Iterable[tuple[Block, np.ndarray]], 
 
 
 class Archives:
-    """Reads the files of one checkpoint. Raises `StorageError`, or another `CheckpointError` if they are damaged."""
+    """Reads the files of one checkpoint.
+
+    Raises `StorageError`, or another `CheckpointError` if they are damaged.
+    """
 
     def __init__(self, storage: Storage, name: str) -> None:
         self._storage, self._sizes, self._name = storage, storage.sizes(), name
@@ -124,12 +143,17 @@ class Archives:
             self.about = json.loads(_read_array(self._archive(0).read(_ABOUT)).tobytes())
 
     def has_all_files(self) -> bool:
-        return all(file_name(self.about, rank) in self._sizes for rank in {block.rank for block in blocks(self.about)} - {0})
+        return all(
+            file_name(self.about, rank) in self._sizes
+            for rank in {block.rank for block in blocks(self.about)} - {0}
+        )
 
     def read(self, block: Block) -> np.ndarray:
         """The bytes of a block, verified by its checksum."""
         with _reporting_damage():
-            return np.frombuffer(self._archive(block.rank).read(block.member), np.uint8).reshape(block.size)
+            return np.frombuffer(self._archive(block.rank).read(block.member), np.uint8).reshape(
+                block.size
+            )
 
     def read_whole(self) -> bytes:
         return self._storage.read(self._name, 0, self._sizes[self._name])
@@ -139,7 +163,9 @@ class Archives:
         if name not in self._sizes:
             raise FileNotFoundError(f"{name} is missing")
         if name not in self._open:
-            self._open[name] = zipfile.ZipFile(io.BufferedReader(_Ranges(self._storage, name, self._sizes[name]), 2**18))
+            self._open[name] = zipfile.ZipFile(
+                io.BufferedReader(_Ranges(self._storage, name, self._sizes[name]), 2**18)
+            )
         return self._open[name]
 
 
@@ -174,17 +200,24 @@ def _reporting_damage() -> Iterator[None]:
     except (StorageError, MemoryError):
         raise
     except Exception as error:  # zipfile raises many kinds, depending on the field that is wrong
-        if isinstance(error.__context__, StorageError) and "not a zip file" in str(error):  # its answer to a failed first read
+        # Its answer to a failed first read.
+        if isinstance(error.__context__, StorageError) and "not a zip file" in str(error):
             raise error.__context__ from None
-        raise CheckpointError("The checkpoint is truncated or corrupt.", cause=str(error)) from error
+        raise CheckpointError(
+            "The checkpoint is truncated or corrupt.", cause=str(error)
+        ) from error
 
 
 def unpack(data: bytes) -> dict[str, np.ndarray]:
     """The arrays of a file of format 2 or 3, which is a NumPy archive."""
     with _reporting_damage(), zipfile.ZipFile(io.BytesIO(data)) as file:
-        arrays = {name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()}
+        arrays = {
+            name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()
+        }
         about = json.loads(arrays.pop("__about__").tobytes())
-    return arrays | {name: arrays[name].view(dtype) for name, dtype in about.get("dtypes", {}).items()}
+    return arrays | {
+        name: arrays[name].view(dtype) for name, dtype in about.get("dtypes", {}).items()
+    }
 
 
 def _read_array(data: bytes) -> np.ndarray:

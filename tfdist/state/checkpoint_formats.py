@@ -1,8 +1,9 @@
 """Whether a checkpoint fits a model, and its upgrade from an earlier format.
 
 Formats 3 and 4 hold the same arrays, and differ in how they store them.
-Format 2, which 0.1.0 wrote, differs from format 3 in three ways: names in the signature still have Keras's counters, only the
-optimizer that the model was compiled with is saved, and some optimizers had fewer state variables.
+Format 2, which 0.1.0 wrote, differs from format 3 in three ways: names in the signature still have
+Keras's counters, only the optimizer that the model was compiled with is saved, and some optimizers
+had fewer state variables.
 """
 
 from __future__ import annotations
@@ -24,23 +25,33 @@ from tfdist.state.checkpoint_file import FORMAT, READABLE_FORMATS
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.pipeline_migration import migrate_pipeline
 from tfdist.state.placement import saved_by
-from tfdist.state.training_state import build_optimizer, signature, training_variables, variables_of_optimizer
+from tfdist.state.training_state import (
+    build_optimizer,
+    signature,
+    training_variables,
+    variables_of_optimizer,
+)
 
 _log = logging.getLogger(__name__)
 
 
 def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | str) -> Checkpoint:
-    """Upgrades a checkpoint to the current format; a `CheckpointError` if this model cannot resume from it."""
+    """Upgrades a checkpoint to the current format.
+
+    A `CheckpointError` if this model cannot resume from it.
+    """
     about = checkpoint.about
     if about.get("format") not in READABLE_FORMATS:
         raise CheckpointError(
-            f"These checkpoints are from another version of tfdist; this one reads formats {READABLE_FORMATS[0]} to {FORMAT}.",
+            "These checkpoints are from another version of tfdist; this one reads formats "
+            f"{READABLE_FORMATS[0]} to {FORMAT}.",
             directory=str(directory),
             format=about.get("format"),
         )
     if not model.trainable_variables:
         raise CheckpointError(
-            "The model has no weights to restore yet: call it, or its parts, on a batch before `fit`.",
+            "The model has no weights to restore yet: call it, or its parts, on a batch before "
+            "`fit`.",
             directory=str(directory),
             model=type(model).__name__,
         )
@@ -48,37 +59,58 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
         checkpoint = migrate_pipeline(checkpoint, model)
         about = checkpoint.about
     is_current = about["format"] > 2
-    saved, own = about["model"] if is_current else _upgrade_signature(about["model"], model), signature(model)
+    saved, own = (
+        about["model"] if is_current else _upgrade_signature(about["model"], model),
+        signature(model),
+    )
     if saved != own:
-        differences = (f"{first} in the file, {second} here" for first, second in zip(saved, own, strict=False) if first != second)
+        differences = (
+            f"{first} in the file, {second} here"
+            for first, second in zip(saved, own, strict=False)
+            if first != second
+        )
         raise CheckpointError(
-            "These checkpoints are from another model or optimizer; use another directory, or remove them.",
+            "These checkpoints are from another model or optimizer; use another directory, or "
+            "remove them.",
             directory=str(directory),
             difference=next(differences, f"{len(saved)} variables in the file, {len(own)} here"),
         )
     if is_current:
         return checkpoint
     if extra_optimizers(model) and group_of(model.distribute_strategy).rank == 0:
-        _log.warning("%s is from tfdist 0.1.0, which saved only the optimizer of `compile`: the others are reset.", directory)
+        _log.warning(
+            "%s is from tfdist 0.1.0, which saved only the optimizer of `compile`: the others "
+            "are reset.",
+            directory,
+        )
     return _upgrade_arrays(checkpoint, model)
 
 
 def _upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
-    """The signature as format 3 has it; optimizers that the file knows nothing of are taken from the model."""
-    others = [type(each).__name__ for optimizer in extra_optimizers(model) for each in nested(optimizer)]
+    """The signature as format 3 has it; optimizers that the file knows nothing of are taken from
+    the model.
+    """
+    others = [
+        type(each).__name__ for optimizer in extra_optimizers(model) for each in nested(optimizer)
+    ]
     classes = [entry for entry in saved if " " not in entry]
     return [*classes, *others, *(re.sub(r"_\d+", "", entry) for entry in saved if " " in entry)]
 
 
 def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
-    """The arrays as format 3 numbers them, for a model whose signature is that of the file; builds the model's optimizer."""
+    """The arrays as format 3 numbers them, for a model whose signature is that of the file; builds
+    the model's optimizer.
+    """
     with model.distribute_strategy.scope():
         for each in nested(model.optimizer):
             build_optimizer(model, each)
     saved, others, added = checkpoint.arrays, extra_optimizers(model), added_slots(model.optimizer)
-    unsaved = {id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)}
+    unsaved = {
+        id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)
+    }
     arrays = {name: saved[name] for name in ("random", "metrics") if name in saved}
-    # Without weights to be built with, the other optimizers are built by their first step, as they were in 0.1.0.
+    # Without weights to be built with, the other optimizers are built by their first step, as they
+    # were in 0.1.0.
     arrays |= {f"trained{number}": np.zeros(0, int) for number in range(1, len(others) + 1)}
     position, skipped = 0, []
     for index, variable in enumerate(training_variables(model)):

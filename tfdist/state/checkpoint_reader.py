@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from tfdist.errors import CheckpointError
-from tfdist.state.checkpoint_file import About, Archives, blocks, committed, FORMAT, READABLE_FORMATS, unpack
+from tfdist.state.checkpoint_file import (
+    About,
+    Archives,
+    blocks,
+    committed,
+    FORMAT,
+    READABLE_FORMATS,
+    unpack,
+)
 from tfdist.state.checkpoint_writer import all_gather_json
 from tfdist.state.storage import Storage, StorageError
 
@@ -24,7 +32,9 @@ _Plain = TypeVar("_Plain")
 
 
 class Checkpoint:
-    """The arrays of a checkpoint. All ranks read the same arrays in order, each the elements that it needs.
+    """The arrays of a checkpoint.
+
+    All ranks read the same arrays in order, each the elements that it needs.
 
     This base class has them in memory, as for formats 2 and 3.
     """
@@ -44,9 +54,20 @@ class Checkpoint:
             values[where] = part
         return values
 
-    def sum_rows(self, name: str, rows: range, span: range, convert: Callable[[np.ndarray], np.ndarray] = np.asarray) -> np.ndarray:
-        """Some elements of the sum over some rows, of an array that is stacked by rank; `convert` gives them their dtype."""
-        width, dtype = math.prod(self.shapes[name][1:]), convert(np.empty(0, self.dtypes[name])).dtype
+    def sum_rows(
+        self,
+        name: str,
+        rows: range,
+        span: range,
+        convert: Callable[[np.ndarray], np.ndarray] = np.asarray,
+    ) -> np.ndarray:
+        """Some elements of the sum over some rows, of an array that is stacked by rank; `convert`
+        gives them their dtype.
+        """
+        width, dtype = (
+            math.prod(self.shapes[name][1:]),
+            convert(np.empty(0, self.dtypes[name])).dtype,
+        )
         spans = [range(row * width + span.start, row * width + span.stop) for row in rows]
         if len(spans) == 1:
             return convert(self.read(name, spans[0]))
@@ -57,13 +78,17 @@ class Checkpoint:
 
     def _parts(self, name: str, spans: Sequence[range]) -> Iterator[tuple[slice, np.ndarray]]:
         """The values of these spans in pieces, each with its place in its span."""
-        return ((slice(None), self.arrays[name].reshape(-1)[span.start : span.stop]) for span in spans)
+        return (
+            (slice(None), self.arrays[name].reshape(-1)[span.start : span.stop]) for span in spans
+        )
 
 
 class _Stored(Checkpoint):
     """Reads one block at a time: each rank from the storage if `is_shared`, else rank 0 for all."""
 
-    def __init__(self, about: About, archives: Archives | None, group: ProcessGroup, *, is_shared: bool) -> None:
+    def __init__(
+        self, about: About, archives: Archives | None, group: ProcessGroup, *, is_shared: bool
+    ) -> None:
         super().__init__(about, {})
         self._archives, self._group, self._is_shared = archives, group, is_shared
         self.shapes = {name: tuple(entry["shape"]) for name, entry in about["arrays"].items()}
@@ -75,7 +100,11 @@ class _Stored(Checkpoint):
             group.barrier(lambda: f"receive {name} of a checkpoint")
         for block in blocks(self.about, [name]):
             first, last = block.span.start, block.span.stop
-            needed = [(span.start, both) for span in spans if (both := range(max(span.start, first), min(span.stop, last)))]
+            needed = [
+                (span.start, both)
+                for span in spans
+                if (both := range(max(span.start, first), min(span.stop, last)))
+            ]
             if self._is_shared and not needed:
                 continue
             data = np.zeros(block.size, np.uint8)
@@ -83,16 +112,26 @@ class _Stored(Checkpoint):
                 data = data if self._archives is None or failure else self._archives.read(block)
             except CheckpointError as error:
                 failure = str(error)
-            values = (data if self._is_shared else group.broadcast_array(data)).view(self.dtypes[name])
+            values = (data if self._is_shared else group.broadcast_array(data)).view(
+                self.dtypes[name]
+            )
             for start, both in needed:
-                yield slice(both.start - start, both.stop - start), values[both.start - first : both.stop - first]
+                yield (
+                    slice(both.start - start, both.stop - start),
+                    values[both.start - first : both.stop - first],
+                )
         if int(group.barrier(lambda: f"load {name} of a checkpoint", int(bool(failure)))):
             cause = max(all_gather_json(group, failure, "report a failed read"))
-            raise StorageError(f"The checkpoint is only partly loaded: run the script again. {cause}")
+            raise StorageError(
+                f"The checkpoint is only partly loaded: run the script again. {cause}"
+            )
 
 
 def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | None:
-    """The name and contents of the newest intact checkpoint that rank 0 has, if it has any; all ranks must call it."""
+    """The name and contents of the newest intact checkpoint that rank 0 has, if it has any.
+
+    All ranks must call it.
+    """
     names = _from_chief(group, lambda: committed(storage.sizes()))[::-1]
     for name in names:
         try:
@@ -101,9 +140,17 @@ def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | No
             raise
         except CheckpointError as error:
             if group.rank == 0:
-                _log.warning("%s/%s is damaged, so the previous one is used. %s", storage.location, name, error)
+                _log.warning(
+                    "%s/%s is damaged, so the previous one is used. %s",
+                    storage.location,
+                    name,
+                    error,
+                )
     if names:
-        message = "All checkpoints are damaged, and will not be overwritten; use another directory to start over."
+        message = (
+            "All checkpoints are damaged, and will not be overwritten; use another directory to "
+            "start over."
+        )
         raise CheckpointError(message, directory=str(storage.location), damaged=names)
     return None
 
@@ -114,7 +161,12 @@ def _open(storage: Storage, name: str, group: ProcessGroup) -> Checkpoint:
     if about.get("format") not in READABLE_FORMATS:
         return Checkpoint(about, {})
     if about["format"] != FORMAT:
-        return Checkpoint(about, unpack(group.broadcast_bytes(b"" if group.rank else Archives(storage, name).read_whole())))
+        return Checkpoint(
+            about,
+            unpack(
+                group.broadcast_bytes(b"" if group.rank else Archives(storage, name).read_whole())
+            ),
+        )
     archives = None
 
     def verify(ranks: int) -> bool:
@@ -134,7 +186,10 @@ def _open(storage: Storage, name: str, group: ProcessGroup) -> Checkpoint:
 
 
 def _from_chief(group: ProcessGroup, compute: Callable[[], _Plain]) -> _Plain:
-    """Runs a function on rank 0; all ranks return its plain result, or raise its `CheckpointError`."""
+    """Runs a function on rank 0.
+
+    All ranks return its plain result, or raise its `CheckpointError`.
+    """
     try:
         answer: dict[str, object] = {} if group.rank else {"result": compute()}
     except CheckpointError as error:

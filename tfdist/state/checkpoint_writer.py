@@ -17,7 +17,16 @@ import numpy as np
 
 from tfdist.errors import StateLostError
 from tfdist.state import checkpoint_file
-from tfdist.state.checkpoint_file import About, Block, blocks, committed, file_name, leftovers, Shard, write_archive
+from tfdist.state.checkpoint_file import (
+    About,
+    Block,
+    blocks,
+    committed,
+    file_name,
+    leftovers,
+    Shard,
+    write_archive,
+)
 from tfdist.state.storage import AbortedError, Storage, StorageError
 
 if TYPE_CHECKING:
@@ -25,7 +34,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _Plain = TypeVar("_Plain")
-_WRITTEN, _NOT_FINITE, _ABORTED = "written", "not finite", "aborted"  # any other outcome is the text of an error
+# Any other outcome is the text of an error.
+_WRITTEN, _NOT_FINITE, _ABORTED = "written", "not finite", "aborted"
 _PATIENCE_S = 3.0
 _ARENA_BYTES, _COPY_BYTES, _COPY_THREADS, _ALIGNMENT = 2**26, 2**23, 4, 64
 
@@ -34,14 +44,18 @@ def all_gather_json(group: ProcessGroup, value: _Plain, purpose: str) -> list[_P
     """The plain values of all ranks; in an elastic job, of those that are left."""
     data = json.dumps(value).encode()
     longest = int(group.all_gather_stacked(np.array([len(data)]), purpose).max())
-    return [json.loads(row.tobytes()) for row in group.all_gather_stacked(np.array(bytearray(data.ljust(longest))), purpose)]
+    return [
+        json.loads(row.tobytes())
+        for row in group.all_gather_stacked(np.array(bytearray(data.ljust(longest))), purpose)
+    ]
 
 
 @contextlib.contextmanager
 def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
     """Yields a function that copies a flat array; the copies are complete when the context ends.
 
-    Page faults take most of the time, so threads share them, and copies share buffers that are large enough for huge pages.
+    Page faults take most of the time, so threads share them, and copies share buffers that are
+    large enough for huge pages.
     """
     free, pending = np.empty(0, np.uint8), list[Future[None]]()
 
@@ -54,7 +68,8 @@ def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
         target, free = free[:size], free[size + -size % _ALIGNMENT :]
         for part in (slice(start, start + _COPY_BYTES) for start in range(0, size, _COPY_BYTES)):
             pending.append(pool.submit(np.copyto, target[part], source[part]))
-            if len(pending) > _COPY_THREADS:  # each holds its source, which may be a copy from a GPU
+            # Each holds its source, which may be a copy from a GPU.
+            if len(pending) > _COPY_THREADS:
                 pending.pop(0).result()
         return target.view(values.dtype)
 
@@ -77,13 +92,19 @@ class CheckpointWriter:
     def __init__(self, storage: Storage, group: ProcessGroup, keep: int) -> None:
         self._storage, self._group, self._keep = storage, group, keep
         self._write: _Write | None = None
-        self._is_shared: dict[str, bool] = {}  # whether this rank can write to the folder of a rank 0, by that one's `_id`
+        # Whether this rank can write to the folder of a rank 0, by that one's `_id`.
+        self._is_shared: dict[str, bool] = {}
         self._id, self._count = secrets.token_hex(6), 0
 
     def prepare(self, state: dict[str, Shard], about: About) -> None:
-        """Takes the snapshot, and empties `state`; rank 0's `about` counts. It may be repeated if a rank is lost in it."""
+        """Takes the snapshot, and empties `state`; rank 0's `about` counts.
+
+        It may be repeated if a rank is lost in it.
+        """
         group, self._write, self._count = self._group, None, self._count + 1
-        spans = np.array([(state[name].span.start, state[name].span.stop) for name in sorted(state)], np.int64)
+        spans = np.array(
+            [(state[name].span.start, state[name].span.stop) for name in sorted(state)], np.int64
+        )
         table = group.all_gather_stacked(spans, f"save a checkpoint of {len(state)} arrays")
         arrays, snapshot = {}, {}
         with _copying() as copy:
@@ -91,39 +112,75 @@ class CheckpointWriter:
                 shard, held = state.pop(name), reversed(list(enumerate(table[:, column].tolist())))
                 lowest = {(start, stop): rank for rank, (start, stop) in held if start < stop}
                 if sum(stop - start for start, stop in lowest) < math.prod(shard.shape):
-                    raise StateLostError("A lost rank has taken a shard along: restart from the last checkpoint.", array=name)
+                    raise StateLostError(
+                        "A lost rank has taken a shard along: restart from the last checkpoint.",
+                        array=name,
+                    )
                 if group.rank in (0, *lowest.values()):
-                    # Holding the tensor instead would make the next step copy it, and in a GPU's memory.
+                    # Holding the tensor instead would make the next step copy it, and in a GPU's
+                    # memory.
                     snapshot[name] = shard._replace(values=(values := copy(shard.flat())))
-                    dtype = values.dtype.name if checkpoint_file.is_extension_dtype(values.dtype) else values.dtype.str
-                    arrays[name] = {"dtype": dtype, "shape": shard.shape, "shards": sorted((*s, r) for s, r in lowest.items())}
-        layout = {"id": f"{self._id}-{self._count}", "block_bytes": checkpoint_file.BLOCK_BYTES, "arrays": arrays}
-        text = json.dumps({**about, **layout, "format": checkpoint_file.FORMAT, "ranks": group.size}) if group.rank == 0 else ""
-        write = _Write(self._storage, group.broadcast_bytes(text.encode()).decode(), snapshot, group.rank, self._keep)
+                    dtype = (
+                        values.dtype.name
+                        if checkpoint_file.is_extension_dtype(values.dtype)
+                        else values.dtype.str
+                    )
+                    arrays[name] = {
+                        "dtype": dtype,
+                        "shape": shard.shape,
+                        "shards": sorted((*s, r) for s, r in lowest.items()),
+                    }
+        layout = {
+            "id": f"{self._id}-{self._count}",
+            "block_bytes": checkpoint_file.BLOCK_BYTES,
+            "arrays": arrays,
+        }
+        text = (
+            json.dumps({**about, **layout, "format": checkpoint_file.FORMAT, "ranks": group.size})
+            if group.rank == 0
+            else ""
+        )
+        write = _Write(
+            self._storage,
+            group.broadcast_bytes(text.encode()).decode(),
+            snapshot,
+            group.rank,
+            self._keep,
+        )
         if len(write.blocks) > 1:
             is_shared = self._probe(write.about)
             for rank in sorted(rank for rank in write.blocks if rank and not is_shared[rank]):
                 self._relay(write, rank)
         self._write = write
-        group.barrier(lambda: "write a checkpoint")  # an elastic rank may miss the last collective, so nothing depends on it
+        # An elastic rank may miss the last collective, so nothing depends on it.
+        group.barrier(lambda: "write a checkpoint")
 
     def start(self) -> None:
         if self._write is not None:
             self._write.start()
 
     def wait(self) -> bool:
-        """Waits for the write, if any; False if a lost rank has taken a part of it along. Raises any rank's failure on all."""
+        """Waits for the write, if any; False if a lost rank has taken a part of it along.
+
+        Raises any rank's failure on all.
+        """
         write, purpose = self._write, "wait for a checkpoint"
         is_chief = write is not None and write.rank == 0
-        reports = all_gather_json(self._group, write.result() if write and not is_chief else None, purpose)
+        reports = all_gather_json(
+            self._group, write.result() if write and not is_chief else None, purpose
+        )
         if write and is_chief:
             write.conclude({name for name, outcome in filter(None, reports) if outcome == _WRITTEN})
         last = all_gather_json(self._group, write.result() if write and is_chief else None, purpose)
         self._write, outcomes = None, dict(filter(None, reports + last))
         for name, outcome in outcomes.items():
             if outcome not in (_WRITTEN, _NOT_FINITE, _ABORTED):
-                raise StorageError(f"Saving {name} has failed; earlier checkpoints are intact. {outcome}")
-        return _NOT_FINITE in outcomes.values() or any(outcome == _WRITTEN for _, outcome in filter(None, last))
+                raise StorageError(
+                    f"Saving {name} has failed; earlier checkpoints are intact. {outcome}"
+                )
+        return _NOT_FINITE in outcomes.values() or any(
+            outcome == _WRITTEN for _, outcome in filter(None, last)
+        )
 
     def close(self) -> None:
         """Waits for the write without collectives, as after an error; a failure is only logged."""
@@ -133,7 +190,9 @@ class CheckpointWriter:
             write.result()
 
     def _probe(self, about: About) -> list[bool]:
-        """For each rank, whether it sees a file that rank 0 writes, and can write one next to it."""
+        """For each rank, whether it sees a file that rank 0 writes, and can write one next to
+        it.
+        """
         group, chief = self._group, about["id"].partition("-")[0]
         known = all_gather_json(group, self._is_shared.get(chief), "probe the checkpoint directory")
         if None not in known:
@@ -158,12 +217,20 @@ class CheckpointWriter:
         is_mine = group.rank == rank
         if is_mine:
             write.outcome = _WRITTEN if write.is_finite() else _NOT_FINITE
-        if int(group.barrier(lambda: "send a shard to rank 0", int(is_mine and write.outcome == _NOT_FINITE))):
+        if int(
+            group.barrier(
+                lambda: "send a shard to rank 0", int(is_mine and write.outcome == _NOT_FINITE)
+            )
+        ):
             return
 
         def receive() -> Iterator[tuple[Block, np.ndarray]]:
             for block in write.blocks[rank]:
-                data = write.values(block).view(np.uint8) if is_mine else np.empty(block.size, np.uint8)
+                data = (
+                    write.values(block).view(np.uint8)
+                    if is_mine
+                    else np.empty(block.size, np.uint8)
+                )
                 try:
                     yield block, group.broadcast_array(data, rank)
                 except Exception as error:  # no failure of the storage
@@ -173,7 +240,12 @@ class CheckpointWriter:
         received, size = receive(), sum(block.size for block in write.blocks[rank])
         if group.rank == 0:
             try:
-                self._storage.write(file_name(write.about, rank), lambda file: write_archive(file, received), size, retries=False)
+                self._storage.write(
+                    file_name(write.about, rank),
+                    lambda file: write_archive(file, received),
+                    size,
+                    retries=False,
+                )
             except StorageError as error:
                 write.outcome = str(error)
         if lost:
@@ -185,29 +257,46 @@ class CheckpointWriter:
 class _Write(threading.Thread):
     """This rank's part in writing one checkpoint."""
 
-    def __init__(self, storage: Storage, text: str, snapshot: dict[str, Shard], rank: int, keep: int) -> None:
+    def __init__(
+        self, storage: Storage, text: str, snapshot: dict[str, Shard], rank: int, keep: int
+    ) -> None:
         super().__init__(name="tfdist-checkpoint", daemon=True)
-        self._storage, self._text, self._snapshot, self.rank, self._keep = storage, text, snapshot, rank, keep
+        self._storage, self._text, self._snapshot, self.rank, self._keep = (
+            storage,
+            text,
+            snapshot,
+            rank,
+            keep,
+        )
         self.about: About = json.loads(text)
         self.blocks: dict[int, list[Block]] = {0: []}
         for block in blocks(self.about):
             self.blocks.setdefault(block.rank, []).append(block)
-        self._file, self.outcome = file_name(self.about, rank), "" if rank in self.blocks else _WRITTEN
-        self._missing = {file_name(self.about, other) for other in self.blocks if other and rank == 0}
+        self._file, self.outcome = (
+            file_name(self.about, rank),
+            "" if rank in self.blocks else _WRITTEN,
+        )
+        self._missing = {
+            file_name(self.about, other) for other in self.blocks if other and rank == 0
+        }
         self._reported, self._is_concluded = set[str](), threading.Event()
         self._begun_at_s, self.closed_at_s = time.monotonic(), math.inf
 
     def values(self, block: Block) -> np.ndarray:
         shard = self._snapshot[block.array]
-        return shard.flat()[block.span.start - shard.span.start : block.span.stop - shard.span.start]
+        return shard.flat()[
+            block.span.start - shard.span.start : block.span.stop - shard.span.start
+        ]
 
     def is_finite(self) -> bool:
-        checked = (block for block in self.blocks[self.rank] if self._snapshot[block.array].must_be_finite)
+        checked = (
+            block for block in self.blocks[self.rank] if self._snapshot[block.array].must_be_finite
+        )
         if all(np.isfinite(self.values(block)).all() for block in checked):
             return True
         _log.warning(
-            "Weights or optimizer state hold NaN or infinity after epoch %d: no checkpoint is written, so those in %s "
-            "stay. RollbackOnDivergence can recover during training.", self.about["place"]["epoch"], self._storage.location,
+            "Weights or optimizer state hold NaN or infinity after epoch %d: no checkpoint is "
+            "written, so those in %s stay. RollbackOnDivergence can recover during training.", self.about["place"]["epoch"], self._storage.location,
         )  # fmt: skip
         return False
 
@@ -226,7 +315,9 @@ class _Write(threading.Thread):
         try:
             self.outcome = self.outcome or (self._store() if self.is_finite() else _NOT_FINITE)
         except AbortedError:
-            _log.warning("%s is not written, since another rank has not written its shard.", self._file)
+            _log.warning(
+                "%s is not written, since another rank has not written its shard.", self._file
+            )
         except Exception as error:
             self.outcome = str(error) or type(error).__name__
             _log.error("Saving %s has failed. %s", self._file, self.outcome)
@@ -234,22 +325,38 @@ class _Write(threading.Thread):
             self._snapshot.clear()
 
     def _store(self) -> str:
-        # Only files from before this write are removed: if the job evicts this rank meanwhile, newer ones are its successor's.
-        before = [name for name in self._storage.sizes() if f".{self.about['id']}." not in name] if self.rank == 0 else []
+        # Only files from before this write are removed: if the job evicts this rank meanwhile,
+        # newer ones are its successor's.
+        before = (
+            [name for name in self._storage.sizes() if f".{self.about['id']}." not in name]
+            if self.rank == 0
+            else []
+        )
         self._remove(stale := leftovers(before, committed(before)))
-        self._storage.write(self._file, self._fill, sum(block.size for block in self.blocks[self.rank]))
+        self._storage.write(
+            self._file, self._fill, sum(block.size for block in self.blocks[self.rank])
+        )
         if self.rank == 0:
             found = committed({*before, self._file})
-            old = found[: found.index(self._file) + 1][: -self._keep]  # later ones are damaged, and do not count
+            # Later ones are damaged, and do not count.
+            old = found[: found.index(self._file) + 1][: -self._keep]
             self._remove(old + leftovers(set(before) - set(stale), set(found) - {*old, self._file}))
         return _WRITTEN
 
     def _fill(self, file: BinaryIO) -> None:
-        write_archive(file, ((block, self.values(block)) for block in self.blocks[self.rank]), "" if self.rank else self._text)
+        write_archive(
+            file,
+            ((block, self.values(block)) for block in self.blocks[self.rank]),
+            "" if self.rank else self._text,
+        )
         written_at_s, delay_s = time.monotonic(), 0.005
-        patience_s = _PATIENCE_S + 2 * (written_at_s - self._begun_at_s)  # after an error, other ranks may be slow or dead
+        # After an error, other ranks may be slow or dead.
+        patience_s = _PATIENCE_S + 2 * (written_at_s - self._begun_at_s)
         while self._missing:
-            is_last = self._is_concluded.wait(delay_s) or time.monotonic() > max(self.closed_at_s, written_at_s) + patience_s
+            is_last = (
+                self._is_concluded.wait(delay_s)
+                or time.monotonic() > max(self.closed_at_s, written_at_s) + patience_s
+            )
             self._missing -= self._reported | self._storage.sizes().keys()
             if self._missing and is_last:
                 raise AbortedError

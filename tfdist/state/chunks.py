@@ -1,4 +1,6 @@
-"""Reads, writes and broadcasts variables in chunks, so that neither the host nor a device needs a second copy of one."""
+"""Reads, writes and broadcasts variables in chunks, so that neither the host nor a device needs a
+second copy of one.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
@@ -11,7 +13,8 @@ from tfdist.comm.backends.p2p.transport import as_bytes
 from tfdist.comm.process_group import ProcessGroup
 
 CHUNK_BYTES = 4 * 2**20
-_SLICEABLE = (tf.float16, tf.bfloat16, tf.float32, tf.float64, tf.int8, tf.uint8, tf.int64)  # also on GPUs
+# Also on GPUs.
+_SLICEABLE = (tf.float16, tf.bfloat16, tf.float32, tf.float64, tf.int8, tf.uint8, tf.int64)
 Index: TypeAlias = tuple[slice, ...]
 
 
@@ -33,11 +36,17 @@ def chunk_indices(shape: Sequence[int], itemsize: int) -> Iterator[Index]:
 
 def _is_chunked(variable: tf.Variable) -> bool:
     """Whether a variable is larger than a chunk, and can be written in parts."""
-    return variable.dtype in _SLICEABLE and (variable.shape.num_elements() or 0) * variable.dtype.size > CHUNK_BYTES
+    return (
+        variable.dtype in _SLICEABLE
+        and (variable.shape.num_elements() or 0) * variable.dtype.size > CHUNK_BYTES
+    )
 
 
 def view_of(copy: tf.Variable) -> tf.Tensor:
-    """The buffer of one device's copy. After a sparse operation, TensorFlow would duplicate it for each read."""
+    """The buffer of one device's copy.
+
+    After a sparse operation, TensorFlow would duplicate it for each read.
+    """
     if _is_chunked(copy):
         tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
     return read_copy(copy)
@@ -54,17 +63,24 @@ def write_chunk(copy: tf.Variable, index: Index, chunk: np.ndarray) -> None:
     if not index or chunk.shape == tuple(copy.shape):
         copy.assign(chunk)
         return
-    begin, end = tf.constant([[part.start for part in index], [part.stop for part in index]], tf.int64)
-    tf.raw_ops.ResourceStridedSliceAssign(ref=copy.handle, begin=begin, end=end, strides=tf.ones_like(end), value=chunk)
+    begin, end = tf.constant(
+        [[part.start for part in index], [part.stop for part in index]], tf.int64
+    )
+    tf.raw_ops.ResourceStridedSliceAssign(
+        ref=copy.handle, begin=begin, end=end, strides=tf.ones_like(end), value=chunk
+    )
     tf.raw_ops.DisableCopyOnRead(resource=copy.handle)  # which the assignment has enabled
 
 
 def broadcast_chunks(variable: tf.Variable, group: ProcessGroup) -> None:
     """Gives all copies on all ranks the values of rank 0's first one."""
     local = copies(variable)
-    for index in chunk_indices(tuple(variable.shape), variable.dtype.size) if _is_chunked(variable) else [()]:
+    for index in (
+        chunk_indices(tuple(variable.shape), variable.dtype.size) if _is_chunked(variable) else [()]
+    ):
         before = [read_chunk(view_of(copy), index) for copy in local]
         chunk = np.asarray(group.broadcast_array(before[0]))
         for copy, old in zip(local, before, strict=True):
-            if not np.array_equal(as_bytes(old), as_bytes(chunk)):  # new optimizer state keeps sharing its zeros
+            # New optimizer state keeps sharing its zeros.
+            if not np.array_equal(as_bytes(old), as_bytes(chunk)):
                 write_chunk(copy, index, chunk)

@@ -32,7 +32,9 @@ class CompressionState:
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
-        self._by_model: weakref.WeakKeyDictionary[keras.Model, ReducerState] = weakref.WeakKeyDictionary()
+        self._by_model: weakref.WeakKeyDictionary[keras.Model, ReducerState] = (
+            weakref.WeakKeyDictionary()
+        )
         self._default = ReducerState()
         self.loaded_residuals: set[str] = set()
 
@@ -44,11 +46,17 @@ class CompressionState:
         self._by_model = weakref.WeakKeyDictionary({model: self.of_model(model)})
 
     def current(self, variable: tf.Variable | None = None) -> ReducerState:
-        """The state of the running model; in a custom training loop, that of the first variable whose gradient is reduced."""
+        """The state of the running model; in a custom training loop, that of the first variable
+        whose gradient is reduced.
+        """
         call = current_call()
         if call:
             return self.of_model(call.model)
-        return self._default if variable is None else vars(variable).setdefault("tfdist_reducer_state", ReducerState())
+        return (
+            self._default
+            if variable is None
+            else vars(variable).setdefault("tfdist_reducer_state", ReducerState())
+        )
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""
@@ -57,22 +65,42 @@ class CompressionState:
             if is_local(name):
                 local[name] = variable.numpy()
             elif is_residual:
-                state[RESIDUAL_PREFIX + name] = Shard.row(PARTIAL.read_local(variable), self._group.rank, self._group.size)
+                state[RESIDUAL_PREFIX + name] = Shard.row(
+                    PARTIAL.read_local(variable), self._group.rank, self._group.size
+                )
             else:
-                state[f"kept {REPLICATED.key} {name}"] = Shard.whole(REPLICATED.read_local(variable))
-        if self._group.compresses:  # names and shapes differ by rank, so each rank's row is one serialized dictionary
+                state[f"kept {REPLICATED.key} {name}"] = Shard.whole(
+                    REPLICATED.read_local(variable)
+                )
+        # Names and shapes differ by rank, so each rank's row is one serialized dictionary.
+        if self._group.compresses:
             data = dumps(local) if local else b""
-            lengths = self._group.all_gather_stacked(np.array([len(data)]), "save residuals").ravel()
+            lengths = self._group.all_gather_stacked(
+                np.array([len(data)]), "save residuals"
+            ).ravel()
             if lengths.any():
                 row = np.frombuffer(data.ljust(lengths.max()), np.uint8)
-                state |= {_LOCAL_ROWS: Shard.row(row, self._group.rank, self._group.size), _LOCAL_LENGTHS: Shard.whole(lengths)}
+                state |= {
+                    _LOCAL_ROWS: Shard.row(row, self._group.rank, self._group.size),
+                    _LOCAL_LENGTHS: Shard.whole(lengths),
+                }
         return state
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         """Loads them; the store has summed this rank's share of the residuals."""
-        values = {key.split(" ", 2)[2]: saved for key, saved in state.items() if key.startswith("kept ") and key != _LOCAL_ROWS}
+        values = {
+            key.split(" ", 2)[2]: saved
+            for key, saved in state.items()
+            if key.startswith("kept ") and key != _LOCAL_ROWS
+        }
         lengths = state.get(_LOCAL_LENGTHS, np.empty(0))
-        if len(lengths) == self._group.size and lengths[self._group.rank]:  # on other ranks they start at zero
-            values |= cast(dict[str, np.ndarray], loads(state[_LOCAL_ROWS][: lengths[self._group.rank]].tobytes()))
-        self.loaded_residuals |= {key.removeprefix(RESIDUAL_PREFIX) for key in state if key.startswith(RESIDUAL_PREFIX)}
+        # On other ranks they start at zero.
+        if len(lengths) == self._group.size and lengths[self._group.rank]:
+            values |= cast(
+                dict[str, np.ndarray],
+                loads(state[_LOCAL_ROWS][: lengths[self._group.rank]].tobytes()),
+            )
+        self.loaded_residuals |= {
+            key.removeprefix(RESIDUAL_PREFIX) for key in state if key.startswith(RESIDUAL_PREFIX)
+        }
         self.of_model(model).restore(values)

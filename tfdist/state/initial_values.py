@@ -15,7 +15,14 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
-from tfdist._compat.variables import all_variables, copies, finalize_layers, first_copy, total_of, training_variables_of
+from tfdist._compat.variables import (
+    all_variables,
+    copies,
+    finalize_layers,
+    first_copy,
+    total_of,
+    training_variables_of,
+)
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.chunks import broadcast_chunks, CHUNK_BYTES, view_of
@@ -23,7 +30,8 @@ from tfdist.state.store import assign, replicated
 
 _log = logging.getLogger(__name__)
 _LARGE = 2**15  # elements; sending fewer is as fast as checking them
-_COMPARED = 1024  # elements of each variable before `predict` and `evaluate`, which a script may call often
+# Elements of each variable before `predict` and `evaluate`, which a script may call often.
+_COMPARED = 1024
 
 
 class InitialValues:
@@ -34,7 +42,8 @@ class InitialValues:
         self._new: list[weakref.ref[tf.Variable]] = []
 
     def add(self, variable: tf.Variable) -> None:
-        is_save_counter = variable.name.startswith("save_counter")  # `tf.train.Checkpoint` creates it when it saves or restores
+        # `tf.train.Checkpoint` creates it when it saves or restores.
+        is_save_counter = variable.name.startswith("save_counter")
         if self._group.active_world.has_peers and not is_save_counter:
             self._new.append(weakref.ref(variable))
 
@@ -46,10 +55,16 @@ class InitialValues:
         if call is None and self._group.active_world.has_peers:
             gc.collect()  # unreferenced variables must be gone on all ranks alike
         with tf.init_scope():
-            # Variables that the step being traced initializes in its first run are left for a later call.
-            alive = [v for v in (ref() for ref in self._new) if v is not None and v.values[0].is_initialized()]
+            # Variables that the step being traced initializes in its first run are left for a later
+            # call.
+            alive = [
+                v
+                for v in (ref() for ref in self._new)
+                if v is not None and v.values[0].is_initialized()
+            ]
             if call is not None:
-                # A rank may have created other models too; only this one is known to be on all ranks.
+                # A rank may have created other models too; only this one is known to be on all
+                # ranks.
                 used = {id(variable) for variable in all_variables(call.model)}
                 alive = [variable for variable in alive if id(variable) in used]
             chosen = {id(variable) for variable in alive}
@@ -59,17 +74,25 @@ class InitialValues:
     def compare(self, model: keras.Model, *, is_thorough: bool) -> None:
         """Broadcasts rank 0's weights if the ranks' differ, as after only rank 0 has loaded a file.
 
-        All ranks must have the same variables. Unless `is_thorough`, only the first elements of each are compared.
+        All ranks must have the same variables. Unless `is_thorough`, only the first elements of
+        each are compared.
         """
         variables, optimizer = training_variables_of(model), getattr(model, "optimizer", None)
-        rate = rate_variable(optimizer) if optimizer is not None and has_rate_variable(optimizer) else None
-        if rate is not None and not any(variable is rate for variable in variables):  # Keras 2 does not list it
+        rate = (
+            rate_variable(optimizer)
+            if optimizer is not None and has_rate_variable(optimizer)
+            else None
+        )
+        # Keras 2 does not list it.
+        if rate is not None and not any(variable is rate for variable in variables):
             variables = [*variables, rate]
         variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
         fingerprints = np.zeros(2, np.int64)  # of everything else, and of the learning rate
         for variable in variables:
             index = int(variable is rate)
-            fingerprints[index] = fingerprint(first_copy(variable), fingerprints[index], is_thorough=is_thorough)
+            fingerprints[index] = fingerprint(
+                first_copy(variable), fingerprints[index], is_thorough=is_thorough
+            )
         found = self._group.all_gather_stacked(fingerprints, "compare weights")
         differs = found != found[0]
         if not differs.any():
@@ -77,14 +100,21 @@ class InitialValues:
         what, chosen = ("weights", variables) if differs[:, 0].any() else ("learning rate", [rate])
         if self._group.rank == 0:
             others = ", ".join(map(str, np.flatnonzero(differs.any(1))))
-            notice(_log, "All ranks continue with rank 0's %s, which differed on rank %s.", what, others)
+            notice(
+                _log,
+                "All ranks continue with rank 0's %s, which differed on rank %s.",
+                what,
+                others,
+            )
         self.broadcast(chosen)
         finalize_layers(model)
 
     def compare_local_copies(self, variables: list[tf.Variable]) -> None:
-        """Copies weights and optimizer state from this rank's first GPU to its others, where they differ. It is not a collective.
+        """Copies weights and optimizer state from this rank's first GPU to its others, where they
+        differ. It is not a collective.
 
-        Each GPU applies the same gradients, but atomic additions and autotuned kernels may round differently on each.
+        Each GPU applies the same gradients, but atomic additions and autotuned kernels may round
+        differently on each.
         """
         drifted = []
         for variable in replicated(variables):
@@ -97,15 +127,24 @@ class InitialValues:
                 for copy in others:
                     copy.assign(view_of(first))
         if drifted and self._group.rank == 0:
-            notice(_log, "All GPUs continue with the first GPU's values of %d variables, which had drifted apart.", len(drifted))
+            notice(
+                _log,
+                "All GPUs continue with the first GPU's values of %d variables, which had "
+                "drifted apart.",
+                len(drifted),
+            )
 
     def broadcast(self, variables: list[tf.Variable]) -> None:
         """Broadcasts rank 0's values; all ranks must pass the same variables."""
         variables = replicated(variables)
         if self._group.active_world.size == 1 or not variables:
             return
-        shapes = ", ".join(f"{_portable_name(variable)} {tuple(variable.shape)}" for variable in variables)
-        self._group.barrier(lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}")
+        shapes = ", ".join(
+            f"{_portable_name(variable)} {tuple(variable.shape)}" for variable in variables
+        )
+        self._group.barrier(
+            lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}"
+        )
         zeros = self._zero_slots(variables)
         for variable in (each for each in variables if id(each) not in zeros):
             total = total_of(variable)
@@ -115,35 +154,61 @@ class InitialValues:
                 assign(variable, self._group.broadcast_array(total.numpy()))
 
     def _zero_slots(self, variables: list[tf.Variable]) -> set[int]:
-        """The ids of the large slots that are zero on all ranks, and need not be sent: two thirds of a new model with Adam."""
-        slots = [each for each in variables if getattr(each, "tfdist_slot_of", None) is not None and each.dtype.is_floating]
+        """The ids of the large slots that are zero on all ranks, and need not be sent: two thirds
+        of a new model with Adam.
+        """
+        slots = [
+            each
+            for each in variables
+            if getattr(each, "tfdist_slot_of", None) is not None and each.dtype.is_floating
+        ]
         slots = [slot for slot in slots if (slot.shape.num_elements() or 0) >= _LARGE]
         if not slots:
             return set()
-        local = [all(tf.reduce_min(each) == 0 == tf.reduce_max(each) for each in map(view_of, copies(slot))) for slot in slots]
-        are_zero = self._group.all_gather_stacked(np.array(local, np.int8), "compare new optimizer state").min(0)
+        local = [
+            all(
+                tf.reduce_min(each) == 0 == tf.reduce_max(each)
+                for each in map(view_of, copies(slot))
+            )
+            for slot in slots
+        ]
+        are_zero = self._group.all_gather_stacked(
+            np.array(local, np.int8), "compare new optimizer state"
+        ).min(0)
         return {id(slot) for slot, is_zero in zip(slots, are_zero, strict=True) if is_zero}
 
 
 def _portable_name(variable: tf.Variable) -> str:
-    """A name that is equal on all ranks: Keras numbers layers as it creates them, and 3.15 loads a model without its own scope."""
+    """A name that is equal on all ranks: Keras numbers layers as it creates them, and 3.15 loads a
+    model without its own scope.
+    """
     name = re.sub(r"_\d+", "", variable.name)
-    is_slot = getattr(variable, "tfdist_slot_of", None) is not None  # whose name holds the whole path of its weight
+    # Whose name holds the whole path of its weight.
+    is_slot = getattr(variable, "tfdist_slot_of", None) is not None
     return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])
 
 
 def fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
-    """A checksum of the first elements, or of all: these are summed as integers, which is as fast as reading them."""
+    """A checksum of the first elements, or of all: these are summed as integers, which is as fast
+    as reading them.
+    """
     try:
         values = view_of(variable)
-    except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):  # the first run of a step initializes it
+    # The first run of a step initializes it.
+    except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):
         return before
     is_on_gpu = "GPU" in variable.device  # whose elements are copied to the host a chunk at a time
     with tf.device(variable.device) if is_on_gpu else contextlib.nullcontext():
-        flat = tf.reshape(values, [-1]) if is_on_gpu else np.asarray(values).ravel()  # `numpy()` would copy
-        checksum, step = zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before), CHUNK_BYTES // variable.dtype.size
+        # `numpy()` would copy.
+        flat = tf.reshape(values, [-1]) if is_on_gpu else np.asarray(values).ravel()
+        checksum, step = (
+            zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before),
+            CHUNK_BYTES // variable.dtype.size,
+        )
         for start in range(_COMPARED, len(flat) if is_thorough else 0, step):
             chunk = np.asarray(flat[start : start + step]).view(np.uint8)
             words = chunk[: chunk.size // 8 * 8].view(np.uint64)
-            checksum = zlib.crc32(np.add.reduce(words).tobytes() + chunk[words.nbytes :].tobytes(), checksum)
+            checksum = zlib.crc32(
+                np.add.reduce(words).tobytes() + chunk[words.nbytes :].tobytes(), checksum
+            )
     return checksum

@@ -11,14 +11,20 @@ from tfdist.comm.process_group import ProcessGroup
 
 
 def metric_state(model: keras.Model, group: ProcessGroup) -> np.ndarray:
-    """All copies of the metrics' variables, flattened and stacked by rank; all ranks must call it."""
+    """All copies of the metrics' variables, flattened and stacked by rank.
+
+    All ranks must call it.
+    """
     return group.all_gather_stacked(_values(model))
 
 
-def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup, *, adds: bool = False) -> None:
+def restore_metrics(
+    model: keras.Model, state: np.ndarray, group: ProcessGroup, *, adds: bool = False
+) -> None:
     """Loads what `metric_state` returned.
 
-    Keras 2 creates metrics in the first step, so there one `adds` the state to that step's; that of other replicas is ignored.
+    Keras 2 creates metrics in the first step, so there one `adds` the state to that step's; that of
+    other replicas is ignored.
     """
     values = _values(model)
     if state.shape != (group.size, len(values)):
@@ -29,9 +35,16 @@ def restore_metrics(model: keras.Model, state: np.ndarray, group: ProcessGroup, 
     offset = 0
     for variable in _variables(model):
         local, length = copies(variable), int(np.prod(variable.shape))
-        parts = [slice(offset + length * index, offset + length * (index + 1)) for index in range(len(local))]
+        parts = [
+            slice(offset + length * index, offset + length * (index + 1))
+            for index in range(len(local))
+        ]
         for copy, part in zip(local, parts, strict=True):
-            copy.assign((state[group.rank, part] + added[part]).reshape(copy.shape).astype(copy.dtype.as_numpy_dtype))
+            copy.assign(
+                (state[group.rank, part] + added[part])
+                .reshape(copy.shape)
+                .astype(copy.dtype.as_numpy_dtype)
+            )
         total = total_of(variable)
         if total is not None:
             before = np.sum([state[:, part].sum(0) for part in parts], 0).reshape(variable.shape)
@@ -47,22 +60,40 @@ def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
     for variable, length in zip(variables, lengths, strict=True):
         counted = state[:, offset : offset + length * num_copies].reshape(-1, length).sum(0)
         total = counted.reshape(variable.shape).astype(variable.dtype.as_numpy_dtype)
-        variable.distribute_total(total) if hasattr(variable, "distribute_total") else variable.assign(total)
+        variable.distribute_total(total) if hasattr(
+            variable, "distribute_total"
+        ) else variable.assign(total)
         offset += length * num_copies
 
 
 def metric_results(model: keras.Model) -> dict[str, float]:
     """The current results of the model's scalar metrics."""
     if KERAS_3:
-        return {name: float(value) for name, value in model.get_metrics_result().items() if np.ndim(value) == 0}
+        return {
+            name: float(value)
+            for name, value in model.get_metrics_result().items()
+            if np.ndim(value) == 0
+        }
     return {metric.name: float(metric.result()) for metric in model.metrics}
 
 
 def _variables(model: keras.Model) -> list[tf.Variable]:
-    found = model.metrics_variables if KERAS_3 else [variable for metric in model.metrics for variable in metric.variables]
-    return [variable for variable in map(unwrap, found) if variable.dtype.is_floating or variable.dtype.is_integer]
+    found = (
+        model.metrics_variables
+        if KERAS_3
+        else [variable for metric in model.metrics for variable in metric.variables]
+    )
+    return [
+        variable
+        for variable in map(unwrap, found)
+        if variable.dtype.is_floating or variable.dtype.is_integer
+    ]
 
 
 def _values(model: keras.Model) -> np.ndarray:
-    parts = [copy.numpy().astype(np.float64).ravel() for variable in _variables(model) for copy in copies(variable)]
+    parts = [
+        copy.numpy().astype(np.float64).ravel()
+        for variable in _variables(model)
+        for copy in copies(variable)
+    ]
     return np.concatenate(parts) if parts else np.zeros(0)

@@ -1,7 +1,8 @@
 """Migrates the checkpoints of pipelines whose frozen weights were trained.
 
-Up to 1.0.0, a pipeline trained a plain clone of the model, which forgets what was frozen or unfrozen inside a layer. Its files
-number the optimizer state by the clone's trainable weights, and on Keras 2 they also list the weights in the clone's order.
+Up to 1.0.0, a pipeline trained a plain clone of the model, which forgets what was frozen or
+unfrozen inside a layer. Its files number the optimizer state by the clone's trainable weights, and
+on Keras 2 they also list the weights in the clone's order.
 """
 
 from __future__ import annotations
@@ -25,16 +26,28 @@ from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.placement import saved_by
 from tfdist.state.plain_clone import plain_clone_of
-from tfdist.state.training_state import saved_variables, VARIABLE_KEY, variables_of_optimizer, with_dtype
+from tfdist.state.training_state import (
+    saved_variables,
+    VARIABLE_KEY,
+    variables_of_optimizer,
+    with_dtype,
+)
 
 _log = logging.getLogger(__name__)
 _PREFIX = "tfdist_weight"
 
 
 def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
-    """Renumbers a checkpoint of format 2 or 3 for the weights that are trainable now; returns that of any other model as it is."""
+    """Renumbers a checkpoint of format 2 or 3 for the weights that are trainable now.
+
+    Returns that of any other model as it is.
+    """
     clone = plain_clone_of(model)
-    about, saved, current = checkpoint.about, checkpoint.arrays, {id(each): each for each in saved_variables(model)}
+    about, saved, current = (
+        checkpoint.about,
+        checkpoint.arrays,
+        {id(each): each for each in saved_variables(model)},
+    )
     if clone is None:
         return checkpoint
     values = {key: saved[saved_by(saved, index)[0]] for index, key in enumerate(clone.variables)}
@@ -43,19 +56,30 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
 
     def initial_state(weights: Sequence[int]) -> dict[Hashable, tf.Variable]:
         pairs = [(current[key], values[key]) for key in weights]
-        with concurrent.futures.ThreadPoolExecutor(1) as pool:  # a new thread is outside the strategy's scope
+        # A new thread is outside the strategy's scope.
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
             return pool.submit(_initial_state, model.optimizer, pairs, about["format"]).result()
 
     old_keys = [*clone.variables, *initial_state(clone.trainable)]
     initial = initial_state(list(map(id, model.trainable_variables)))
-    count = sum(bool(VARIABLE_KEY.fullmatch(name)) and not name.startswith("last") for name in saved)
-    if count == len(current) + len(initial) != len(old_keys):  # the script that saved it froze them in the clone
+    count = sum(
+        bool(VARIABLE_KEY.fullmatch(name)) and not name.startswith("last") for name in saved
+    )
+    # The script that saved it froze them in the clone.
+    if count == len(current) + len(initial) != len(old_keys):
         return checkpoint
     classes, described = about["model"][: -len(current)], about["model"][-len(current) :]
     if count != len(old_keys) or len(described) != len(current):
-        message = "These checkpoints are from another model or optimizer; use another directory, or remove them."
+        message = (
+            "These checkpoints are from another model or optimizer; use another directory, or "
+            "remove them."
+        )
         raise CheckpointError(message, saved_variables=count, variables=len(old_keys))
-    arrays = {name: array for name, array in saved.items() if not VARIABLE_KEY.fullmatch(name) and not _is_of_bucket(name)}
+    arrays = {
+        name: array
+        for name, array in saved.items()
+        if not VARIABLE_KEY.fullmatch(name) and not _is_of_bucket(name)
+    }
     positions = {key: position for position, key in enumerate(old_keys)}
     for index, key in enumerate([*current, *initial]):
         if key in positions:
@@ -63,14 +87,18 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
             arrays[f"{placement.key}{index}"] = saved[name]
         else:
             arrays[f"v{index}"] = initial[key].numpy()
-    for index, weight in enumerate(model.weights if "last0" in saved else ()):  # what `EarlyStopping` has restored
+    # What `EarlyStopping` has restored.
+    for index, weight in enumerate(model.weights if "last0" in saved else ()):
         arrays[f"last{index}"] = saved[f"last{index if KERAS_3 else positions[id(weight)]}"]
     if group_of(model.distribute_strategy).rank == 0:
         _log.warning(
-            "This checkpoint is from a tfdist whose pipelines ignored `trainable` inside a layer, so it may have trained frozen "
-            "weights. They resume with the saved values, and `trainable` applies from now on. Any compression residuals are reset."
+            "This checkpoint is from a tfdist whose pipelines ignored `trainable` inside a "
+            "layer, so it may have trained frozen weights. They resume with the saved values, "
+            "and `trainable` applies from now on. Any compression residuals are reset."
         )
-    return Checkpoint({**about, "model": [*classes, *(described[positions[key]] for key in current)]}, arrays)
+    return Checkpoint(
+        {**about, "model": [*classes, *(described[positions[key]] for key in current)]}, arrays
+    )
 
 
 def _is_of_bucket(name: str) -> bool:
@@ -79,24 +107,34 @@ def _is_of_bucket(name: str) -> bool:
 
 
 def _initial_state(
-    optimizer: keras.optimizers.Optimizer, weights: Sequence[tuple[tf.Variable, np.ndarray]], version: int
+    optimizer: keras.optimizers.Optimizer,
+    weights: Sequence[tuple[tf.Variable, np.ndarray]],
+    version: int,
 ) -> dict[Hashable, tf.Variable]:
-    """The variables that a format saves of such an optimizer for these weights, in order, by keys that do not depend on the order.
+    """The variables that a format saves of such an optimizer for these weights, in order, by keys
+    that do not depend on the order.
 
-    Only its name tells which weight a slot belongs to, so a copy of the optimizer is built for weights with unique names.
+    Only its name tells which weight a slot belongs to, so a copy of the optimizer is built for
+    weights with unique names.
     """
     with tf.device("CPU:0"):
         copy, named = _copy(optimizer), [_uniquely_named(*pair) for pair in weights]
         for each in nested(copy):
             build(each, named)
-            for average, weight in zip(getattr(each, "_model_variables_moving_average", None) or (), named, strict=False):
-                if average is not None:  # Keras 3 would initialize it in the first step, which is over
+            for average, weight in zip(
+                getattr(each, "_model_variables_moving_average", None) or (), named, strict=False
+            ):
+                # Keras 3 would initialize it in the first step, which is over.
+                if average is not None:
                     average.assign(weight)
     unsaved = added_slots(copy) if version == 2 else set()
     state: dict[Hashable, tf.Variable] = {}
     seen: collections.Counter[str] = collections.Counter()
-    for variable in {id(each): each for each in variables_of_optimizer(copy) if id(each) not in unsaved}.values():
-        name = variable.name if _PREFIX in variable.name else ""  # other names may have Keras's counters
+    for variable in {
+        id(each): each for each in variables_of_optimizer(copy) if id(each) not in unsaved
+    }.values():
+        # Other names may have Keras's counters.
+        name = variable.name if _PREFIX in variable.name else ""
         seen[name] += 1
         state[name, seen[name]] = variable
     return state
@@ -118,12 +156,19 @@ def _copy(optimizer: keras.optimizers.Optimizer) -> keras.optimizers.Optimizer:
     with contextlib.ExitStack() as stack:
         for each in nested(optimizer):
             stack.enter_context(keras.utils.custom_object_scope({type(each).__name__: type(each)}))
-            for settings, name in ((vars(each), "_learning_rate"), (vars(each).get("_hyper", {}), "learning_rate")):
-                if callable(settings.get(name)):  # it may have no config, and any schedule leads to the same variables
+            for settings, name in (
+                (vars(each), "_learning_rate"),
+                (vars(each).get("_hyper", {}), "learning_rate"),
+            ):
+                # It may have no config, and any schedule leads to the same variables.
+                if callable(settings.get(name)):
                     stack.callback(settings.update, {name: settings[name]})
                     settings[name] = keras.optimizers.schedules.CosineDecay(1.0, 1)
         try:
             return type(optimizer).from_config(optimizer.get_config())
         except (NotImplementedError, TypeError, ValueError) as error:
-            message = "Migrating this pipeline's checkpoint needs a copy of the optimizer: give it a complete `get_config`."
+            message = (
+                "Migrating this pipeline's checkpoint needs a copy of the optimizer: give it a "
+                "complete `get_config`."
+            )
             raise CheckpointError(message, optimizer=type(optimizer).__name__) from error

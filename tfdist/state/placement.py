@@ -12,29 +12,42 @@ from tfdist.state.chunks import chunk_indices, Index, read_chunk, view_of, write
 
 
 class Placement:
-    """Says which values of a variable this rank holds. This base class is for replicated variables."""
+    """Says which values of a variable this rank holds.
+
+    This base class is for replicated variables.
+    """
 
     key = "v"  # the prefix of its arrays in a checkpoint
     is_sharded = False  # whether `shard_weights` keeps its values, and the variable itself is empty
 
     def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
         """The value of a replicated variable, aggregated over this rank's devices."""
-        return np.asarray((variable if hasattr(variable, "numpy") else variable.read_value()).numpy())
+        return np.asarray(
+            (variable if hasattr(variable, "numpy") else variable.read_value()).numpy()
+        )
 
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
         """The variables of this rank that hold its values, for snapshots."""
         return all_copies(variable)
 
     def snapshot(self) -> Callable[[], None] | None:
-        """A function that restores what this rank holds now, if restoring its `buffers` would not do."""
+        """A function that restores what this rank holds now, if restoring its `buffers` would not
+        do.
+        """
         return None
 
     def local_range(self, variable: tf.Variable) -> range:
-        """Which elements of the flattened variable this rank holds. Ranks' ranges cover it, and are equal or disjoint."""
+        """Which elements of the flattened variable this rank holds.
+
+        Ranks' ranges cover it, and are equal or disjoint.
+        """
         return range(variable.shape.num_elements())
 
     def read_local(self, variable: tf.Variable) -> tf.Tensor:
-        """Those elements in any shape, without a copy. All ranks call it, and `write_local`, for the same variables in order."""
+        """Those elements in any shape, without a copy.
+
+        All ranks call it, and `write_local`, for the same variables in order.
+        """
         return view_of(first_copy(variable))
 
     def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
@@ -51,17 +64,25 @@ class _PerRank(_Partial):
 
 
 class Owned(Placement):
-    """Held by one rank, or by one of each host, of which `owner` is the first; empty on the others."""
+    """Held by one rank, or by one of each host, of which `owner` is the first; empty on the
+    others.
+    """
 
-    fetch: Callable[[], tf.Variable] | None = None  # gets the whole values, while other ranks are ready to send them
+    # Gets the whole values, while other ranks are ready to send them.
+    fetch: Callable[[], tf.Variable] | None = None
     is_by_host = True  # with the key of `PER_RANK`: whether values differ by host, or by pipeline
 
     def __init__(self, owner: int, *, is_mine: bool) -> None:
         self._holders: Sequence[int] = [owner]
         self.is_whole = is_mine  # whether this rank has all values
 
-    def gather_into(self, variable: tf.Variable, group: ProcessGroup, targets: Sequence[tf.Variable]) -> None:
-        """Writes the whole values to some variables, which may be its own copies; all ranks must call it."""
+    def gather_into(
+        self, variable: tf.Variable, group: ProcessGroup, targets: Sequence[tf.Variable]
+    ) -> None:
+        """Writes the whole values to some variables, which may be its own copies.
+
+        All ranks must call it.
+        """
         for number, (index, chunk) in enumerate(self._chunks(variable, group)):
             for target in targets:
                 if number == 0 and view_of(target).shape != variable.shape:
@@ -69,17 +90,31 @@ class Owned(Placement):
                         fill(target, tf.zeros(variable.shape, variable.dtype))
                 write_chunk(target, index, chunk)
 
-    def _chunks(self, variable: tf.Variable, group: ProcessGroup) -> Iterator[tuple[Index, np.ndarray]]:
+    def _chunks(
+        self, variable: tf.Variable, group: ProcessGroup
+    ) -> Iterator[tuple[Index, np.ndarray]]:
         shape, local = tuple(variable.shape), self.read_local(variable)
-        group.barrier(lambda: f"save the state of ranks {self._holders} for a weight of {shape}; within `fit`, all ranks must save")
+        group.barrier(
+            lambda: (
+                f"save the state of ranks {self._holders} for a weight of {shape}; within `fit`, "
+                "all ranks must save"
+            )
+        )
         if not shape:
             yield (), group.broadcast_array(read_chunk(local, ()), self._holders[0])
             return
-        for holder, rows in zip(self._holders, split_rows(shape[0], len(self._holders)), strict=True):
+        for holder, rows in zip(
+            self._holders, split_rows(shape[0], len(self._holders)), strict=True
+        ):
             like = np.broadcast_to(np.zeros((), variable.dtype.as_numpy_dtype), shape)[rows]
             for index in chunk_indices(like.shape, like.itemsize):
-                chunk = group.broadcast_array(read_chunk(local, index) if holder == group.rank else like[index], holder)
-                yield (slice(rows.start + index[0].start, rows.start + index[0].stop), *index[1:]), chunk
+                chunk = group.broadcast_array(
+                    read_chunk(local, index) if holder == group.rank else like[index], holder
+                )
+                yield (
+                    (slice(rows.start + index[0].start, rows.start + index[0].stop), *index[1:]),
+                    chunk,
+                )
 
     def local_range(self, variable: tf.Variable) -> range:
         return super().local_range(variable) if self.is_whole else range(0)
@@ -106,13 +141,18 @@ class OwnRows(Owned):
 
 REPLICATED = Placement()  # equal on all ranks: weights, and most optimizer state
 ACCUMULATED = Placement()  # accumulated gradients, which differ by rank until the next update
-PARTIAL = _Partial()  # the sum over ranks counts, as for the residuals of `DGC`; fewer ranks resume with partial sums
-PER_RANK = _PerRank()  # any rank's would do, as for optimizer state in local steps; another number of ranks resumes with the mean
+# The sum over ranks counts, as for the residuals of `DGC`; fewer ranks resume with partial sums.
+PARTIAL = _Partial()
+# Any rank's would do, as for optimizer state in local steps; another number of ranks resumes with
+# the mean.
+PER_RANK = _PerRank()
 
 
 def split_rows(rows: int, holders: int) -> list[slice]:
     """The rows that each holder has of a variable that is split by rows."""
-    return [slice(rows * place // holders, rows * (place + 1) // holders) for place in range(holders)]
+    return [
+        slice(rows * place // holders, rows * (place + 1) // holders) for place in range(holders)
+    ]
 
 
 def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
@@ -120,7 +160,10 @@ def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
     for kind in (REPLICATED, PARTIAL, PER_RANK):
         if f"{kind.key}{index}" in keys:
             return f"{kind.key}{index}", kind
-    message = "The checkpoint has fewer variables than the model and its optimizer: use the same ones, or another directory."
+    message = (
+        "The checkpoint has fewer variables than the model and its optimizer: use the same ones, "
+        "or another directory."
+    )
     raise CheckpointError(message, missing_variable=index)
 
 

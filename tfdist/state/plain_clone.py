@@ -1,4 +1,6 @@
-"""Which weights a pipeline trained up to 1.0.0: those of a plain clone, with the changes that the script made to the clone."""
+"""Which weights a pipeline trained up to 1.0.0: those of a plain clone, with the changes that the
+script made to the clone.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ class PlainClone(NamedTuple):
 
 
 class _Record(NamedTuple):
-    """The ids of a plain clone's variables, and by id its `trainable` flags that the original's have replaced."""
+    """The ids of a plain clone's variables, and by id its `trainable` flags that the original's
+    have replaced.
+    """
 
     variables: set[int]
     flags: dict[int, bool]
@@ -46,7 +50,9 @@ def recording_trainable(clone: keras.Model) -> Iterator[None]:
 
 
 def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
-    """None if it had the same trainable variables, or other variables altogether, as before LoRA was added."""
+    """None if it had the same trainable variables, or other variables altogether, as before LoRA
+    was added.
+    """
     clone = next((layer for layer in pipeline.layers if layer in _records), None)
     if clone is None or _records[clone].variables != set(map(id, saved_variables(pipeline))):
         return None
@@ -59,12 +65,17 @@ def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
     return None if plain == _variables(pipeline) else plain
 
 
-@patch("Setting `trainable` to the value that it has leaves no trace, but did change what a pipeline trained up to 1.0.0.")
+@patch(
+    "Setting `trainable` to the value that it has leaves no trace, but did change what a "
+    "pipeline trained up to 1.0.0."
+)
 def patch_trainable(patch: Patch) -> None:
     """Applies a script's assignments to the recorded flags too."""
 
     def set_trainable_state(model: keras.layers.Layer, state: object) -> None:
-        kept = {clone: record._replace(flags=dict(record.flags)) for clone, record in _records.items()}
+        kept = {
+            clone: record._replace(flags=dict(record.flags)) for clone, record in _records.items()
+        }
         restore(model, state)
         _records.update(kept)
 
@@ -77,9 +88,12 @@ def patch_trainable(patch: Patch) -> None:
 
 def _recording(original: Callable[..., None]) -> Callable[..., None]:
     def set_attribute(target: _Freezable, name: str, value: object) -> None:
-        # Keras 3 assigns to each sublayer in turn, so only a target with a recorded flag can act differently in a plain clone.
+        # Keras 3 assigns to each sublayer in turn, so only a target with a recorded flag can act
+        # differently in a plain clone.
         recorded = (
-            [each.flags for each in _records.values() if not KERAS_3 or id(target) in each.flags] if name == "trainable" else []
+            [each.flags for each in _records.values() if not KERAS_3 or id(target) in each.flags]
+            if name == "trainable"
+            else []
         )
         changes = [(flags, _after_assignment(flags, target, bool(value))) for flags in recorded]
         original(target, name, value)
@@ -91,8 +105,12 @@ def _recording(original: Callable[..., None]) -> Callable[..., None]:
     return set_attribute
 
 
-def _after_assignment(flags: Mapping[int, bool], target: _Freezable, value: bool) -> dict[int, bool]:
-    """The plain clone's flags within `target` once its `trainable` is set; Keras 3 passes on only a value that changes."""
+def _after_assignment(
+    flags: Mapping[int, bool], target: _Freezable, value: bool
+) -> dict[int, bool]:
+    """The plain clone's flags within `target` once its `trainable` is set; Keras 3 passes on only a
+    value that changes.
+    """
     found = {key: flags.get(key, flag) for key, flag in _flags(target).items()}
     if not KERAS_3 or not isinstance(target, keras.layers.Layer):
         return dict.fromkeys(found, value)
@@ -104,7 +122,9 @@ def _after_assignment(flags: Mapping[int, bool], target: _Freezable, value: bool
 
 
 def _variables(model: keras.Model) -> PlainClone:
-    return PlainClone(list(map(id, saved_variables(model))), list(map(id, model.trainable_variables)))
+    return PlainClone(
+        list(map(id, saved_variables(model))), list(map(id, model.trainable_variables))
+    )
 
 
 def _freezable(target: _Freezable) -> list[_Freezable]:
@@ -114,7 +134,8 @@ def _freezable(target: _Freezable) -> list[_Freezable]:
 
 
 def _flags(target: _Freezable) -> dict[int, bool]:
-    return {id(each): getattr(each, "_trainable", True) for each in _freezable(target)}  # unset before `__init__`
+    # Unset before `__init__`.
+    return {id(each): getattr(each, "_trainable", True) for each in _freezable(target)}
 
 
 def _set_flags(model: keras.Model, flags: Mapping[int, bool]) -> None:

@@ -12,12 +12,19 @@ def random_state() -> np.ndarray:
     """Their states as one array of fixed length; integers below 2^32 are exact in float64."""
     _, python, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
-    return np.array([*python, np.nan if gauss is None else gauss, *keys, position, has_gauss, cached], np.float64)
+    return np.array(
+        [*python, np.nan if gauss is None else gauss, *keys, position, has_gauss, cached],
+        np.float64,
+    )
 
 
 def set_random_state(state: np.ndarray) -> None:
     """Loads what `random_state` returned."""
     python, gauss, rest = state[:_PYTHON], state[_PYTHON], state[_PYTHON + _GAUSS :]
-    random.setstate((3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss)))
+    random.setstate(
+        (3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss))
+    )
     keys, (position, has_gauss, cached) = rest[:_NUMPY], rest[_NUMPY:]
-    np.random.set_state(("MT19937", keys.astype(np.uint32), int(position), int(has_gauss), float(cached)))
+    np.random.set_state(
+        ("MT19937", keys.astype(np.uint32), int(position), int(has_gauss), float(cached))
+    )

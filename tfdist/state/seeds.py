@@ -20,7 +20,8 @@ _log = logging.getLogger(__name__)
 def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
     """Broadcasts rank 0's random state: Python's generator, NumPy's and TensorFlow's seed.
 
-    They shuffle the data, so ranks that have drawn more numbers, or set their own seeds, would read different samples.
+    They shuffle the data, so ranks that have drawn more numbers, or set their own seeds, would read
+    different samples.
     """
     own = get_seed_state()
     if len(set(coordinator.gather("begin fit", zlib.crc32(own)))) == 1:
@@ -28,13 +29,21 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
     seeds = coordinator.gather("begin fit: compare seeds", context.global_seed() or 0)
     if len(set(seeds)) > 1 and group.rank == 0:
         by_rank = ", ".join(f"{seed} on rank {rank}" for rank, seed in enumerate(seeds))
-        _log.warning("All ranks use rank 0's seed, to shuffle the data identically. Received: tf.random.set_seed of %s.", by_rank)
+        _log.warning(
+            "All ranks use rank 0's seed, to shuffle the data identically. Received: "
+            "tf.random.set_seed of %s.",
+            by_rank,
+        )
     set_seed_state(group.broadcast_bytes(own))
 
 
 def get_seed_state() -> bytes:
-    """This process's random state; TensorFlow draws the seeds of unseeded operations from `_rng`."""
-    return dumps((random_state(), context.global_seed(), context.context()._rng.getstate()), TENSOR_CODECS)
+    """This process's random state; TensorFlow draws the seeds of unseeded operations from
+    `_rng`.
+    """
+    return dumps(
+        (random_state(), context.global_seed(), context.context()._rng.getstate()), TENSOR_CODECS
+    )
 
 
 def set_seed_state(seeds: bytes) -> None:

@@ -1,4 +1,6 @@
-"""Where checkpoints are stored: a folder or a bucket, in which a file appears whole or not at all."""
+"""Where checkpoints are stored: a folder or a bucket, in which a file appears whole or not at
+all.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +54,13 @@ class Storage(abc.ABC):
     def read(self, name: str, start: int, stop: int) -> bytes:
         return self._retried(lambda: self._read(name, start, stop))
 
-    def write(self, name: str, fill: Callable[[BinaryIO], object], size: int = 0, *, retries: bool = True) -> None:
-        """Creates or replaces a file of about `size` bytes, atomically and durably; each retry calls `fill` again."""
+    def write(
+        self, name: str, fill: Callable[[BinaryIO], object], size: int = 0, *, retries: bool = True
+    ) -> None:
+        """Creates or replaces a file of about `size` bytes, atomically and durably.
+
+        Each retry calls `fill` again.
+        """
         self._retried(lambda: self._write(name, fill, size), retries=retries)
 
     def remove(self, name: str) -> None:
@@ -68,11 +75,15 @@ class Storage(abc.ABC):
                 raise
             except Exception as error:  # the clients of buckets have error classes of their own
                 cause: BaseException = error
-                while isinstance(cause, ValueError) and cause.__context__:  # a write to a file that its failure has closed
+                # A write to a file that its failure has closed.
+                while isinstance(cause, ValueError) and cause.__context__:
                     cause = cause.__context__
                 text = f"{type(cause).__name__}: {cause}"
                 if not delays_s or isinstance(cause, PermissionError | FileNotFoundError):
-                    message = "Cannot access the checkpoints: check the path, permissions, free space and connection."
+                    message = (
+                        "Cannot access the checkpoints: check the path, permissions, free space "
+                        "and connection."
+                    )
                     raise StorageError(message, directory=str(self.location), cause=text) from error
             _log.warning("%s has failed (%s); retrying in %g s.", self.location, text, delays_s[0])
             time.sleep(delays_s.pop(0))
@@ -94,7 +105,8 @@ class Folder(Storage):
     """Writes a temporary file, and renames it."""
 
     def __init__(self, path: pathlib.Path) -> None:
-        self.location, self._path = path, path.absolute()  # the working directory may change during a write
+        # The working directory may change during a write.
+        self.location, self._path = path, path.absolute()
 
     def _sizes(self) -> dict[str, int]:
         sizes = {}
@@ -132,21 +144,29 @@ class Bucket(Storage):
     def __init__(self, url: str) -> None:
         self.location, self._scheme = url.rstrip("/"), url.partition("://")[0]
         if self._scheme not in BUCKETS:
-            raise InvalidArgumentError("`directory` must be a local path, or start with s3:// or gs://.", directory=url)
+            raise InvalidArgumentError(
+                "`directory` must be a local path, or start with s3:// or gs://.", directory=url
+            )
         package, extra = BUCKETS[self._scheme]
         if importlib.util.find_spec(package) is None:
-            raise MissingPackageError(f"This bucket needs {package}: pip install 'tfdist[{extra}]'.", directory=url)
+            raise MissingPackageError(
+                f"This bucket needs {package}: pip install 'tfdist[{extra}]'.", directory=url
+            )
 
     @functools.cached_property
     def _files(self) -> fsspec.AbstractFileSystem:
         import fsspec
 
-        return fsspec.filesystem(self._scheme, use_listings_cache=False)  # other ranks write there too
+        # Other ranks write there too.
+        return fsspec.filesystem(self._scheme, use_listings_cache=False)
 
     def _sizes(self) -> dict[str, int]:
         self._files.invalidate_cache()
         try:
-            return {each["name"].rpartition("/")[2]: each["size"] for each in self._files.ls(self.location, detail=True)}
+            return {
+                each["name"].rpartition("/")[2]: each["size"]
+                for each in self._files.ls(self.location, detail=True)
+            }
         except FileNotFoundError:
             return {}
 
@@ -155,7 +175,12 @@ class Bucket(Storage):
 
     def _write(self, name: str, fill: Callable[[BinaryIO], object], size: int) -> None:
         # With autocommit, closing the file after an error would publish what it has so far.
-        file = self._files.open(f"{self.location}/{name}", "wb", block_size=max(_PART_BYTES, size // _MAX_PARTS), autocommit=False)
+        file = self._files.open(
+            f"{self.location}/{name}",
+            "wb",
+            block_size=max(_PART_BYTES, size // _MAX_PARTS),
+            autocommit=False,
+        )
         try:
             fill(file)
             file.close()
@@ -173,7 +198,11 @@ class Bucket(Storage):
 
 def storage_at(directory: str | os.PathLike[str]) -> Storage:
     """The storage of a path or URL; nothing is contacted yet."""
-    return Bucket(str(directory)) if "://" in str(directory) else Folder(pathlib.Path(directory).expanduser())
+    return (
+        Bucket(str(directory))
+        if "://" in str(directory)
+        else Folder(pathlib.Path(directory).expanduser())
+    )
 
 
 def sync(path: str | os.PathLike[str]) -> None:
@@ -185,5 +214,6 @@ def sync(path: str | os.PathLike[str]) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EACCES):  # some mounts cannot do it
+        # Some mounts cannot do it.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EACCES):
             raise

@@ -15,7 +15,13 @@ from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import accumulators_of, variable_keys
-from tfdist._compat.variables import copies, name_and_shape, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.variables import (
+    copies,
+    name_and_shape,
+    optimizer_variables,
+    optimizers_of,
+    unwrap,
+)
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError, UnsupportedError
 from tfdist.state.checkpoint_file import is_extension_dtype, Shard
@@ -36,27 +42,56 @@ VARIABLE_KEY = re.compile(r"(v|own|each|pending|last)\d+")
 
 
 def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
-    """This rank's shards of the variables of a model and its built optimizers; all ranks must call it.
+    """This rank's shards of the variables of a model and its built optimizers.
 
-    The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays stacked by rank, "pending3" for each
-    replica's accumulated gradients (empty after an update), and, with several optimizers, "trained0" ... for the weights that each
-    was built with.
+    All ranks must call it.
+
+    The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays
+    stacked by rank, "pending3" for each replica's accumulated gradients (empty after an update),
+    and, with several optimizers, "trained0" ... for the weights that each was built with.
     """
     several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
-    state = {f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int)) for n, each in several if hasattr(each, "build")}
+    state = {
+        f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int))
+        for n, each in several
+        if hasattr(each, "build")
+    }
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
-    pending_ids = {id(slot) for each in optimizers_of(model) if batches_of_update(each)[0] for slot in accumulators_of(each)}
+    pending_ids = {
+        id(slot)
+        for each in optimizers_of(model)
+        if batches_of_update(each)[0]
+        for slot in accumulators_of(each)
+    }
     is_accumulating = batches_of_update(model.optimizer)[0] > 0
     for index, variable in enumerate(training_variables(model)):
-        placement, is_checked = placement_of(variable), variable.dtype.is_floating and id(variable) not in constant
-        state[f"{placement.key}{index}"] = shard_of(variable, group)._replace(must_be_finite=is_checked)
-        if placement is ACCUMULATED and is_accumulating and len(copies(variable)) == group.world.num_local:
+        placement, is_checked = (
+            placement_of(variable),
+            variable.dtype.is_floating and id(variable) not in constant,
+        )
+        state[f"{placement.key}{index}"] = shard_of(variable, group)._replace(
+            must_be_finite=is_checked
+        )
+        if (
+            placement is ACCUMULATED
+            and is_accumulating
+            and len(copies(variable)) == group.world.num_local
+        ):
             pending = np.stack([copy.numpy() for copy in copies(variable)])
-            state[f"pending{index}"] = Shard(pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group))
+            state[f"pending{index}"] = Shard(
+                pending, (group.world.num_replicas, *variable.shape), _replica_span(variable, group)
+            )
         elif placement is ACCUMULATED:
             state[f"pending{index}"] = Shard.whole(np.zeros(0))
-        elif (placement is REPLICATED or placement.is_sharded) and id(variable) in pending_ids and group.global_world.is_elastic:
-            state[f"pending{index}"] = shard_of(variable, group)._replace(shape=(1, *variable.shape))  # the sum over replicas
+        elif (
+            (placement is REPLICATED or placement.is_sharded)
+            and id(variable) in pending_ids
+            and group.global_world.is_elastic
+        ):
+            # The sum over replicas.
+            state[f"pending{index}"] = shard_of(variable, group)._replace(
+                shape=(1, *variable.shape)
+            )
     return state
 
 
@@ -64,20 +99,27 @@ def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
     """What this rank holds of a variable, without a copy."""
     placement = placement_of(variable)
     if placement is REPLICATED:
-        is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ  # no single copy has its value
-        return Shard.whole(placement.save(variable, group) if is_aggregated else placement.read_local(variable))
+        # No single copy has its value.
+        is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ
+        return Shard.whole(
+            placement.save(variable, group) if is_aggregated else placement.read_local(variable)
+        )
     if placement in (PARTIAL, PER_RANK):
         return Shard.row(placement.read_local(variable), *_row(placement, group))
     shape, span = tuple(variable.shape), placement.local_range(variable)
     if placement.key == PER_RANK.key:  # sharded within the hosts or pipelines that take local steps
-        row, rows = _row(PER_RANK, group, is_by_host=not isinstance(placement, Owned) or placement.is_by_host)
+        row, rows = _row(
+            PER_RANK, group, is_by_host=not isinstance(placement, Owned) or placement.is_by_host
+        )
         start = row * math.prod(shape) if span else 0
         shape, span = (rows, *shape), range(start + span.start, start + span.stop)
     return Shard(placement.read_local(variable), shape, span)
 
 
 def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> tuple[int, int]:
-    """This rank's row of an array that is stacked by rank, pipeline or host, and the number of rows."""
+    """This rank's row of an array that is stacked by rank, pipeline or host, and the number of
+    rows.
+    """
     hosts, ranks = group.world.topology.groups, group.ranks_per_model if kind is PER_RANK else 1
     if is_by_host:
         return next(index for index, host in enumerate(hosts) if group.rank in host), len(hosts)
@@ -88,9 +130,14 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
     """Builds each optimizer with the weights that it had when it was saved."""
     for number, optimizer in enumerate(optimizers_of(model)):
         name, weights = f"trained{number}", model.weights
-        weights = [weights[i] for i in checkpoint.whole(name)] if name in checkpoint.shapes else list(model.trainable_variables)
+        weights = (
+            [weights[i] for i in checkpoint.whole(name)]
+            if name in checkpoint.shapes
+            else list(model.trainable_variables)
+        )
         with model.distribute_strategy.scope():
-            for each in nested(optimizer) if weights else ():  # Keras 2's loss scale does not build the one inside it
+            # Keras 2's loss scale does not build the one inside it.
+            for each in nested(optimizer) if weights else ():
                 build(each, weights)
 
 
@@ -103,31 +150,61 @@ def load_variables(
     has_local_steps: bool,
     shards_later: bool = False,
 ) -> None:
-    """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable at a time."""
-    reducing = [each for each in optimizers_of(model) if reduces_every_batch(each, group, has_local_steps=has_local_steps)]
+    """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable
+    at a time.
+    """
+    reducing = [
+        each
+        for each in optimizers_of(model)
+        if reduces_every_batch(each, group, has_local_steps=has_local_steps)
+    ]
     reduced = {id(slot) for each in reducing for slot in accumulators_of(each)}
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
             continue
         name, placement = f"pending{index}", placement_of(variable)
-        if name in checkpoint.shapes and id(variable) not in reduced and (placement is REPLICATED or placement.is_sharded):
-            set_placement([variable], ACCUMULATED)  # the first step does so too late: all ranks would have rank 0's by then
+        if (
+            name in checkpoint.shapes
+            and id(variable) not in reduced
+            and (placement is REPLICATED or placement.is_sharded)
+        ):
+            # The first step does so too late: all ranks would have rank 0's by then.
+            set_placement([variable], ACCUMULATED)
         saved = saved_by(checkpoint.shapes, index)
-        load_variable(variable, checkpoint, group, *saved, keeps_local_state=keeps_local_state, shards_later=shards_later)
+        load_variable(
+            variable,
+            checkpoint,
+            group,
+            *saved,
+            keeps_local_state=keeps_local_state,
+            shards_later=shards_later,
+        )
         saved_replicas, replicas = checkpoint.shapes.get(name, (0,))[0], group.world.num_replicas
         if saved_replicas == replicas and id(variable) not in reduced:
             pending = checkpoint.read(name, _replica_span(variable, group))
             if placement_of(variable) is ACCUMULATED:
-                for copy, values in zip(copies(variable), pending.reshape(len(copies(variable)), *variable.shape), strict=True):
+                for copy, values in zip(
+                    copies(variable),
+                    pending.reshape(len(copies(variable)), *variable.shape),
+                    strict=True,
+                ):
                     copy.assign(values)
         elif saved_replicas and not keeps_local_state:  # only their sum counts
-            total = checkpoint.sum_rows(name, range(saved_replicas), placement_of(variable).local_range(variable))
+            total = checkpoint.sum_rows(
+                name, range(saved_replicas), placement_of(variable).local_range(variable)
+            )
             share = total / (1 if id(variable) in reduced else replicas)
-            placement_of(variable).write_local(variable, share.astype(variable.dtype.as_numpy_dtype))
+            placement_of(variable).write_local(
+                variable, share.astype(variable.dtype.as_numpy_dtype)
+            )
 
 
-def reduces_every_batch(optimizer: keras.optimizers.Optimizer, group: ProcessGroup, *, has_local_steps: bool) -> bool:
-    """Whether gradients are all-reduced before they are accumulated, so that none is lost with a rank."""
+def reduces_every_batch(
+    optimizer: keras.optimizers.Optimizer, group: ProcessGroup, *, has_local_steps: bool
+) -> bool:
+    """Whether gradients are all-reduced before they are accumulated, so that none is lost with a
+    rank.
+    """
     return group.global_world.is_elastic and not has_local_steps and not sparsifies(optimizer)
 
 
@@ -144,7 +221,10 @@ def load_variable(
     """Assigns this rank's part of a saved array to a variable."""
     placement, shape = placement_of(variable), checkpoint.shapes[name][saved_as is not REPLICATED :]
     if not variable.shape.is_compatible_with(shape):
-        message = "These checkpoints are from another model or optimizer; use another directory, or remove them."
+        message = (
+            "These checkpoints are from another model or optimizer; use another directory, or "
+            "remove them."
+        )
         raise CheckpointError(message, variable=name_and_shape(variable), saved_shape=shape)
     span = range(math.prod(shape)) if placement is REPLICATED else placement.local_range(variable)
     convert = functools.partial(with_dtype, variable=variable)
@@ -153,7 +233,8 @@ def load_variable(
     else:
         rows = range(checkpoint.shapes[name][0])
         is_by_host = saved_as is PER_RANK and isinstance(placement, Owned) and placement.is_by_host
-        if saved_as is PER_RANK and shards_later and len(rows) != group.size:  # an elastic job shards only in the first step
+        # An elastic job shards only in the first step.
+        if saved_as is PER_RANK and shards_later and len(rows) != group.size:
             is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
         own, count = _row(saved_as, group, is_by_host=is_by_host)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
@@ -173,7 +254,9 @@ def _replica_span(variable: tf.Variable, group: ProcessGroup) -> range:
 
 
 def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
-    """Gives raw bytes the variable's dtype: files up to 1.0.0 do not name the dtypes that NumPy lacks, such as bfloat16."""
+    """Gives raw bytes the variable's dtype: files up to 1.0.0 do not name the dtypes that NumPy
+    lacks, such as bfloat16.
+    """
     if saved.dtype.type is not np.void:
         return saved
     dtype = np.dtype(tf.as_dtype(variable.dtype).as_numpy_dtype)
@@ -181,7 +264,8 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
         return saved.view(tf.bfloat16.as_numpy_dtype).astype(dtype)
     if saved.itemsize != dtype.itemsize or not is_extension_dtype(dtype):
         raise CheckpointError(
-            "The checkpoint holds this variable in an unnamed 8-bit or 4-bit dtype: resume with the dtypes that wrote it.",
+            "The checkpoint holds this variable in an unnamed 8-bit or 4-bit dtype: resume with "
+            "the dtypes that wrote it.",
             variable=name_and_shape(variable),
             dtype=dtype.name,
         )
@@ -189,12 +273,18 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
 
 
 def signature(model: keras.Model) -> list[str]:
-    """The optimizer classes, and the names and shapes of the variables, that a checkpoint must match."""
-    names = [type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)]
+    """The optimizer classes, and the names and shapes of the variables, that a checkpoint must
+    match.
+    """
+    names = [
+        type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)
+    ]
     return [*names, *(name_and_shape(unwrap(variable)) for variable in saved_variables(model))]
 
 
-def build_optimizer(model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None) -> None:
+def build_optimizer(
+    model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None
+) -> None:
     """Builds the model's optimizer, or one inside it; called in the strategy's scope."""
     if model.trainable_variables:  # else its first step builds it
         build(optimizer or model.optimizer, list(model.trainable_variables))
@@ -209,19 +299,28 @@ def training_variables(model: keras.Model) -> list[tf.Variable]:
 
 
 def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """Its variables, with the learning rate and the loss scale, which Keras 2 does not list; on Keras 3 these come twice."""
+    """Its variables, with the learning rate and the loss scale, which Keras 2 does not list; on
+    Keras 3 these come twice.
+    """
     found = optimizer_variables(optimizer)
     found += [rate_variable(optimizer)] if has_rate_variable(optimizer) else []
-    found += [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
+    found += (
+        [optimizer.scale_variable, optimizer.good_steps]
+        if hasattr(optimizer, "scale_variable")
+        else []
+    )
     return found
 
 
 def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> list[int]:
-    """The indices in `model.weights` of the weights that an optimizer was built with, in its order."""
+    """The indices in `model.weights` of the weights that an optimizer was built with, in its
+    order.
+    """
     indices = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
     if not indices.keys() >= set(variable_keys(optimizer)):
         raise UnsupportedError(
-            "Cannot save an optimizer that trains a variable outside the model: use `add_weight`, or keep its layer in the model.",
+            "Cannot save an optimizer that trains a variable outside the model: use "
+            "`add_weight`, or keep its layer in the model.",
             optimizer=type(optimizer).__name__,
             model=type(model).__name__,
         )
@@ -233,4 +332,5 @@ def saved_variables(model: keras.Model) -> list[keras.Variable]:
     if not KERAS_3:
         return list(model.weights)
     metrics = {id(variable) for variable in model.metrics_variables}
-    return [variable for variable in model.variables if id(variable) not in metrics]  # with the seeds of random layers
+    # With the seeds of random layers.
+    return [variable for variable in model.variables if id(variable) not in metrics]

@@ -18,21 +18,32 @@ from tfdist.step.components import SyncPolicy
 from tfdist.step.step import Step
 
 
-def shard_batch(batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: InputTracker, *, checks_input: bool) -> Batch:
-    """Gives each replica its shard, where the input has not: Keras hands over some batches whole."""
+def shard_batch(
+    batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: InputTracker, *, checks_input: bool
+) -> Batch:
+    """Gives each replica its shard, where the input has not: Keras hands over some batches
+    whole.
+    """
     if batch and isinstance(batch[0], LocalShards):
         return (batch[0].distributed(), *batch[1:])
     call = current_call()
     is_client = group.is_isolated and sync.has_client_data
     if not (batch and (passes_whole_batch(call) or is_client or inputs.reads_global_batches(call))):
         return batch
-    batch = tf.nest.map_structure(lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch)
+    batch = tf.nest.map_structure(
+        lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch
+    )
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
             group.record_fingerprint(numbered(fingerprint_of(batch), 1))
-        world = group.active_world  # a client's batch is this rank's alone, also where ranks may change
-        shards, num_replicas = (world.parts, world.num_replicas) if is_client else group.local_shards()
-        return distribute_utils.regroup(tuple(take_shard(batch, shard, num_replicas) for shard in shards))
+        # A client's batch is this rank's alone, also where ranks may change.
+        world = group.active_world
+        shards, num_replicas = (
+            (world.parts, world.num_replicas) if is_client else group.local_shards()
+        )
+        return distribute_utils.regroup(
+            tuple(take_shard(batch, shard, num_replicas) for shard in shards)
+        )
 
 
 def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncPolicy) -> None:
@@ -43,19 +54,27 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
     with tf.device("CPU:0"):  # on a GPU, the barrier would have to wait for a copy of the number
         total = tf.add_n(counts) if is_known else tf.constant(0, tf.int64)
         if world.has_peers:
-            is_last_read = is_running() and not step.is_prediction  # `predict` reads all batches of an execution first
+            # `predict` reads all batches of an execution first.
+            is_last_read = is_running() and not step.is_prediction
             total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
-        if group.is_isolated and not hasattr(step.model, "tfdist_features"):  # a pipeline records its own
+        # A pipeline records its own.
+        if group.is_isolated and not hasattr(step.model, "tfdist_features"):
             sync.record_samples(total if is_known else 1)
         step.samples, step.counts = (total, counts) if is_known else (None, None)
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
             pairs = zip(counts, step.are_nonempty, strict=True)
-            step.shards = [BatchShard.create(world.num_replicas, count, total, nonempty) for count, nonempty in pairs]
+            step.shards = [
+                BatchShard.create(world.num_replicas, count, total, nonempty)
+                for count, nonempty in pairs
+            ]
 
 
 def of_replicas(values: object, group: ProcessGroup) -> list[object]:
     """What each local replica has of distributed values."""
-    return [distribute_utils.select_replica(index, values) for index in range(group.active_world.num_local)]
+    return [
+        distribute_utils.select_replica(index, values)
+        for index in range(group.active_world.num_local)
+    ]
 
 
 def _are_equal_constants(counts: list[tf.Tensor]) -> bool:

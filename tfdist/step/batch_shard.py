@@ -17,16 +17,18 @@ _SMALL = 2**14
 class BatchShard(int):
     """The number of replicas, in a step whose batch may not be divided evenly.
 
-    Users who follow TensorFlow's guide divide a replica's mean loss by the number of replicas R, since gradients are summed. That
-    weights samples equally only if all shards are equal. A replica with n of the batch's N samples must divide by N/n instead:
-    then the sum over replicas is the mean over the batch, and regularization counts once.
+    Users who follow TensorFlow's guide divide a replica's mean loss by the number of replicas R,
+    since gradients are summed. That weights samples equally only if all shards are equal. A replica
+    with n of the batch's N samples must divide by N/n instead: then the sum over replicas is the
+    mean over the batch, and regularization counts once.
 
     So it is R as an integer, and N/n when it is converted to a floating-point tensor.
 
     Attributes:
         share: n/N.
         has_samples: Whether n is above 0: True if that is known statically, else a tensor.
-        is_filled: Whether the replica is certain to compute on a sample, if only on a dummy; see `tfdist.step.empty_shards`.
+        is_filled: Whether the replica is certain to compute on a sample, if only on a dummy; see
+            `tfdist.step.empty_shards`.
     """
 
     share: tf.Tensor
@@ -35,8 +37,13 @@ class BatchShard(int):
     _max_rows: tf.Tensor | None = None
 
     @classmethod
-    def create(cls, replicas: int, samples: tf.Tensor, total: tf.Tensor, is_nonempty: bool) -> BatchShard:
-        shard = cls.of_share(replicas, tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)))
+    def create(
+        cls, replicas: int, samples: tf.Tensor, total: tf.Tensor, is_nonempty: bool
+    ) -> BatchShard:
+        shard = cls.of_share(
+            replicas,
+            tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)),
+        )
         label(shard.share, Dependence(degree=1))
         shard.has_samples = is_nonempty or shard.has_samples
         return shard
@@ -59,18 +66,24 @@ class BatchShard(int):
         return self._max_rows is not None
 
     def drop_dummy(self, samples: tf.Tensor) -> tf.Tensor:
-        """A dense, ragged or sparse tensor with a batch axis, without the rows of a dummy sample."""
+        """A dense, ragged or sparse tensor with a batch axis, without the rows of a dummy
+        sample.
+        """
         if self._max_rows is None or not is_batched(samples):
             return samples
         with outside_xla():
             return first_rows(samples, self._max_rows)
 
     def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
-        """A term of a reduction over replicas, or its neutral element if the term comes from a dummy sample."""
+        """A term of a reduction over replicas, or its neutral element if the term comes from a
+        dummy sample.
+        """
         if not self.may_have_dummy:
             return value
         if isinstance(value, tf.IndexedSlices):
-            return tf.IndexedSlices(self.mask_dummy(value.values, neutral), value.indices, value.dense_shape)
+            return tf.IndexedSlices(
+                self.mask_dummy(value.values, neutral), value.indices, value.dense_shape
+            )
         return tf.where(self.has_samples, value, tf.constant(neutral, value.dtype))
 
     def __tf_tensor__(self, dtype: tf.DType | None = None, name: str | None = None) -> tf.Tensor:
@@ -83,7 +96,9 @@ class BatchShard(int):
 
 
 def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = True) -> Gradient:
-    """Zeroes the gradient of a replica without samples: it comes from a dummy sample, or is NaN after a mean over none."""
+    """Zeroes the gradient of a replica without samples: it comes from a dummy sample, or is NaN
+    after a mean over none.
+    """
     if shard.has_samples is True:
         return gradient
     if isinstance(gradient, tf.IndexedSlices) or gradient.dtype.is_complex:
@@ -92,8 +107,10 @@ def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = T
         return gradient
     if tf.executing_eagerly():
         return gradient if shard.has_samples else tf.zeros_like(gradient)
-    if not may_branch or is_compiled() or (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:  # XLA fuses the product
+    # XLA fuses the product.
+    if not may_branch or is_compiled() or (gradient.shape.num_elements() or _SMALL + 1) <= _SMALL:
         return scale(gradient, shard.has_samples)
-    # What `tf.cond` is lowered to, without two functions to trace for each gradient. Replicas without samples are rare.
+    # What `tf.cond` is lowered to, without two functions to trace for each gradient. Replicas
+    # without samples are rare.
     without, with_samples = tf.raw_ops.Switch(data=gradient, pred=shard.has_samples)
     return tf.raw_ops.Merge(inputs=[tf.raw_ops.ZerosLike(x=without), with_samples])[0]

@@ -13,7 +13,14 @@ from tfdist.xla.compiler import Jit, run_compiled
 _Result = TypeVar("_Result")
 
 
-def run_with_xla(context: StepContext, step: Step, run_phases: Callable[[], _Result], jit: Jit, *, is_repeatable: bool) -> _Result:
+def run_with_xla(
+    context: StepContext,
+    step: Step,
+    run_phases: Callable[[], _Result],
+    jit: Jit,
+    *,
+    is_repeatable: bool,
+) -> _Result:
     """Has XLA compile compute and update; the exchange runs between them."""
     notes = graph_state()
 
@@ -22,7 +29,10 @@ def run_with_xla(context: StepContext, step: Step, run_phases: Callable[[], _Res
         return run_phases(), notes.get("barrier")
 
     devices = tf.distribute.get_strategy().extended.worker_devices
-    results, barrier = run_compiled(traced, devices, jit, context.log_fallback, is_repeatable=is_repeatable)
+    results, barrier = run_compiled(
+        traced, devices, jit, context.log_fallback, is_repeatable=is_repeatable
+    )
     if barrier is not None:
-        notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
+        # What the outer graph sends after the step needs no barrier of its own.
+        notes["barrier"] = barrier
     return results

@@ -1,6 +1,7 @@
 """The component interface, and the phases of a step that a feature can supply.
 
-Each class here is also the default: plain synchronous data parallelism. A feature subclasses one of them, and knows no other.
+Each class here is also the default: plain synchronous data parallelism. A feature subclasses one of
+them, and knows no other.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradie
 
 
 class StageExchange(Protocol):
-    """Takes over the runner's exchanges while a pipeline over ranks updates a stage, which only `size` ranks hold."""
+    """Takes over the runner's exchanges while a pipeline over ranks updates a stage, which only
+    `size` ranks hold.
+    """
 
     size: int
 
@@ -85,7 +88,8 @@ class SyncPolicy(Component):
 
     Attributes:
         has_local_steps: Whether ranks ever take steps without waiting for each other.
-        has_client_data: Whether each rank trains on data of its own, of which others may have more or less.
+        has_client_data: Whether each rank trains on data of its own, of which others may have more
+            or less.
         is_draining: Whether a pipeline is finishing the batches of earlier steps.
         staleness: By how many steps gradients are delayed in local steps.
     """
@@ -100,7 +104,9 @@ class SyncPolicy(Component):
 
     @property
     def pending_steps(self) -> int | None:
-        """The local steps since the ranks last synchronized; None if the next step is one of all ranks."""
+        """The local steps since the ranks last synchronized; None if the next step is one of all
+        ranks.
+        """
         return None
 
     def is_local_step(self, call: Call | None) -> bool:
@@ -108,10 +114,16 @@ class SyncPolicy(Component):
         return False
 
     def before_synchronous_step(self) -> None:
-        """Brings the ranks together, which a `fit` that failed may have left with different weights."""
+        """Brings the ranks together, which a `fit` that failed may have left with different
+        weights.
+        """
 
-    def exchange(self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[Gradient]:
-        """What the optimizer gets in a local step, given the mean gradients of this rank's samples, and their number if known."""
+    def exchange(
+        self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None
+    ) -> list[Gradient]:
+        """What the optimizer gets in a local step, given the mean gradients of this rank's samples,
+        and their number if known.
+        """
         return gradients
 
     def sum_over_peers(self, value: tf.Tensor) -> tf.Tensor:
@@ -133,7 +145,10 @@ class SyncPolicy(Component):
         return None
 
     def common_steps(self) -> int | None:
-        """How many steps of this epoch all ranks take, if some take more; all call it after the first, before they save in it."""
+        """How many steps of this epoch all ranks take, if some take more.
+
+        All call it after the first, before they save in it.
+        """
         return None
 
     def begin_steps(self, model: keras.Model) -> None:
@@ -149,7 +164,9 @@ class SyncPolicy(Component):
         """Creates, on a worker that joins, the variables that it will receive."""
 
     def sharing_state(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which this rank's own optimizer state counts as replicated, so that joining workers receive it."""
+        """A context in which this rank's own optimizer state counts as replicated, so that joining
+        workers receive it.
+        """
         return contextlib.nullcontext()
 
     def variables(self) -> list[tf.Variable]:
@@ -158,7 +175,9 @@ class SyncPolicy(Component):
 
 
 class Recovery(Component):
-    """Supplies the commit phase. By default a lost rank ends the job, so whatever finishes is committed.
+    """Supplies the commit phase.
+
+    By default a lost rank ends the job, so whatever finishes is committed.
 
     Attributes:
         is_elastic: Whether ranks may leave and join.
@@ -181,8 +200,12 @@ class Recovery(Component):
         """How many operations all ranks have finished, where that is counted."""
         return 0
 
-    def commit(self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]) -> None:
-        """Runs a collective operation that changes variables; if a rank is lost in it, undoes it and runs it again."""
+    def commit(
+        self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]
+    ) -> None:
+        """Runs a collective operation that changes variables; if a rank is lost in it, undoes it
+        and runs it again.
+        """
         operation()
 
     def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup | None:
@@ -190,17 +213,24 @@ class Recovery(Component):
         return None
 
     def needs_repair(self, *, or_will: bool = False) -> bool:
-        """A barrier: whether such a subgroup is broken on any rank, `or_will` be since a worker waits to join or leave."""
+        """A barrier: whether such a subgroup is broken on any rank, `or_will` be since a worker
+        waits to join or leave.
+        """
         return False
 
     def repair(self) -> None:
-        """Calls the `repair` of each subgroup and reconnects it, if any is broken; all ranks must call it."""
+        """Calls the `repair` of each subgroup and reconnects it, if any is broken.
+
+        All ranks must call it.
+        """
 
     def wrap_steps(self, model: keras.Model) -> None:
         """Makes each of the model's step functions such an operation."""
 
     def wrap_callbacks(
-        self, callbacks: list[keras.callbacks.Callback], on_reconfigure: Callable[[ControlPlane], None]
+        self,
+        callbacks: list[keras.callbacks.Callback],
+        on_reconfigure: Callable[[ControlPlane], None],
     ) -> list[keras.callbacks.Callback]:
         """The callbacks of the `fit` that begins, with those by which workers join it."""
         return callbacks
@@ -209,15 +239,23 @@ class Recovery(Component):
         """Compares the settings of a joining worker with those of the job."""
 
     def share(self, message: bytes) -> bytes:
-        """Returns a decision that all ranks have, on a joining worker that of the job; all make the same calls."""
+        """Returns a decision that all ranks have, on a joining worker that of the job.
+
+        All make the same calls.
+        """
         return message
 
     def is_prepared(self) -> bool:
-        """Called once for each dataset: whether the others had prepared it before this rank joined."""
+        """Called once for each dataset: whether the others had prepared it before this rank
+        joined.
+        """
         return False
 
     def remove_preempted(self) -> bool:
-        """Ends the preempted ranks, if the others can continue without them; returns whether they do."""
+        """Ends the preempted ranks, if the others can continue without them.
+
+        Returns whether they do.
+        """
         return False
 
     def leave(self) -> None:
@@ -228,7 +266,9 @@ class Recovery(Component):
 
 
 class Updater(Component):
-    """Supplies the update phase, and publishes its result. By default every rank updates every variable.
+    """Supplies the update phase, and publishes its result.
+
+    By default every rank updates every variable.
 
     Attributes:
         is_partitioned: Whether variables have owners.
@@ -242,10 +282,14 @@ class Updater(Component):
         return None
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
-        """Has gradients reduced to where they are needed; None for those that only other ranks need."""
+        """Has gradients reduced to where they are needed; None for those that only other ranks
+        need.
+        """
         return reduce([gradient for gradient, _ in pairs], None)
 
-    def update(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]) -> _Result:
+    def update(
+        self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]
+    ) -> _Result:
         """See `StepRunner.update`."""
         result = apply(self.select(optimizer, pairs))
         self.publish([variable for _, variable in pairs])
@@ -255,7 +299,9 @@ class Updater(Component):
         """Before the snapshot of an elastic job's training step."""
 
     def rebalance(self, *, is_leaving: bool | None = None) -> None:
-        """Moves state to its new holders if ranks have changed, or if each says whether it is leaving; all ranks must call it."""
+        """Moves state to its new holders if ranks have changed, or if each says whether it is
+        leaving; all ranks must call it.
+        """
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         """What this rank updates."""
@@ -264,7 +310,9 @@ class Updater(Component):
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         """Gives all ranks the updated variables."""
 
-    def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
+    def from_owners(
+        self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
+    ) -> list[tf.Tensor]:
         """A tensor like each variable, computed by the ranks that hold its optimizer state."""
         return list(map(compute, variables))
 
@@ -278,6 +326,11 @@ class Updater(Component):
     def release_slot(self, slot: tf.Variable) -> None:
         """The same for one variable of it."""
 
-    def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> contextlib.AbstractContextManager[None]:
-        """A context in which each rank has the whole optimizer state, as to save it; all ranks must enter it."""
+    def gathered(
+        self, optimizer: keras.optimizers.Optimizer | None
+    ) -> contextlib.AbstractContextManager[None]:
+        """A context in which each rank has the whole optimizer state, as to save it.
+
+        All ranks must enter it.
+        """
         return contextlib.nullcontext()

@@ -1,7 +1,8 @@
 """Collectives inside `tf.cond`, as of an optimizer that is applied in some steps only.
 
-Several replicas of a process are threads that must stop together at a collective, which they cannot do inside their own branches.
-A single replica has no such limit, but all ranks must take the same branch, or some would wait forever.
+Several replicas of a process are threads that must stop together at a collective, which they cannot
+do inside their own branches. A single replica has no such limit, but all ranks must take the same
+branch, or some would wait forever.
 """
 
 import dataclasses
@@ -24,7 +25,9 @@ _thread = threading.local()  # each replica traces in its own thread
 
 @dataclasses.dataclass(eq=False)
 class _Condition:
-    """A `tf.cond` whose branches are being traced; `predicate` is an identity, whose input can still be replaced."""
+    """A `tf.cond` whose branches are being traced; `predicate` is an identity, whose input can
+    still be replaced.
+    """
 
     predicate: tf.Tensor
     corrector: Corrector | None
@@ -42,7 +45,11 @@ def patch_cond(patch: Patch) -> None:
 
     @functools.wraps(original)
     def cond(pred: tf.Tensor, *args: Callable[[], object], **kwargs: object) -> object:
-        if isinstance(pred, bool) or not in_replica() or step_context().group.active_world.num_local > 1:
+        if (
+            isinstance(pred, bool)
+            or not in_replica()
+            or step_context().group.active_world.num_local > 1
+        ):
             return original(pred, *args, **kwargs)
         _open().append(_Condition(tf.identity(pred), corrector()))
         try:
@@ -54,7 +61,9 @@ def patch_cond(patch: Patch) -> None:
 
 
 def agree_on_branches(step_graph: tf.Graph) -> bool:
-    """Makes all ranks take the branches that are being traced alike; False if the current graph is not such a branch."""
+    """Makes all ranks take the branches that are being traced alike; False if the current graph is
+    not such a branch.
+    """
     graph, conditions = tf.compat.v1.get_default_graph(), _open()
     for condition in reversed(conditions):
         if getattr(graph, "outer_graph", None) is not condition.predicate.graph:
@@ -67,7 +76,9 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
             condition.is_agreed, _thread.conditions = True, conditions[:depth]
             try:
                 with condition.predicate.graph.as_default():
-                    condition.predicate.op._update_input(0, _agreed(condition.predicate.op.inputs[0], condition.corrector))
+                    condition.predicate.op._update_input(
+                        0, _agreed(condition.predicate.op.inputs[0], condition.corrector)
+                    )
                 label(condition.predicate, Dependence())
             finally:
                 _thread.conditions = conditions
@@ -78,16 +89,26 @@ def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
     """The predicate as one process computes it; a step in which ranks still differ fails."""
     if current is not None:
         value = current.exact(predicate)
-        predicate = current.conversions.first(value.tensor) if value.dependence.is_random else value.tensor
+        predicate = (
+            current.conversions.first(value.tensor) if value.dependence.is_random else value.tensor
+        )
 
     def count(strategy: tf.distribute.Strategy, votes: tf.Tensor) -> tf.Tensor:
         return strategy.extended.runner.all_reduce([[votes]])[0]
 
     vote = tf.cast(tf.reshape(predicate, []), tf.float32)
-    votes = tf.distribute.get_replica_context().merge_call(count, args=(tf.stack([vote, 1 - vote]),))
-    message = (
-        "All ranks must take the same branch of a tf.cond that applies gradients or communicates: compute its predicate from "
-        "values that they share, such as a step counter or the result of all_reduce. Received: ranks for and against:"
+    votes = tf.distribute.get_replica_context().merge_call(
+        count, args=(tf.stack([vote, 1 - vote]),)
     )
-    with outside_xla(), tf.control_dependencies([tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]):
+    message = (
+        "All ranks must take the same branch of a tf.cond that applies gradients or "
+        "communicates: compute its predicate from values that they share, such as a step counter "
+        "or the result of all_reduce. Received: ranks for and against:"
+    )
+    with (
+        outside_xla(),
+        tf.control_dependencies(
+            [tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]
+        ),
+    ):
         return tf.identity(predicate)

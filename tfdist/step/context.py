@@ -1,4 +1,6 @@
-"""The step context: how much of the global batch each replica has, for the code that runs inside a step."""
+"""The step context: how much of the global batch each replica has, for the code that runs inside a
+step.
+"""
 
 import contextlib
 import functools
@@ -61,7 +63,9 @@ class StepContext:
         return samples if self.shard is None else self.shard.drop_dummy(samples)
 
     def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
-        """This replica's term of a reduction, or the neutral element if it has computed on a dummy sample."""
+        """This replica's term of a reduction, or the neutral element if it has computed on a dummy
+        sample.
+        """
         return value if self.shard is None else self.shard.mask_dummy(value, neutral)
 
     def mask_dummies(self, copies: Copies) -> Copies:
@@ -71,7 +75,9 @@ class StepContext:
         return _on_own_devices(lambda copy, shard: shard.mask_dummy(copy), copies, self.step.shards)
 
     def may_count_dummies(self, copies: Copies) -> bool:
-        """Whether the local replicas' values may come from a dummy sample, unlike a constant or a step counter."""
+        """Whether the local replicas' values may come from a dummy sample, unlike a constant or a
+        step counter.
+        """
         step = self.step
         if step is None or not any(shard.may_have_dummy for shard in step.shards or ()):
             return False
@@ -79,7 +85,9 @@ class StepContext:
 
     def can_communicate(self) -> bool:
         """Whether a replica may run a collective in the graph that is being traced."""
-        return self.step is not None and self.step.reaches(("CondBranchFuncGraph",) if self._num_local == 1 else ())
+        return self.step is not None and self.step.reaches(
+            ("CondBranchFuncGraph",) if self._num_local == 1 else ()
+        )
 
     def warn(self, reason: str) -> None:
         """Warns once for each model that its step may differ from that of one process."""
@@ -118,12 +126,25 @@ class StepContext:
         return self.shares() if self.averages else [1.0] * self._num_local
 
     def copies(self, value: object) -> Copies:
-        """What each local replica has of a value; one that is not distributed is the same on all."""
-        copies = value.values if isinstance(value, tf.distribute.DistributedValues) else (value,) * self._num_local
-        return [copy if isinstance(copy, tf.IndexedSlices) else tf.convert_to_tensor(copy) for copy in copies]
+        """What each local replica has of a value; one that is not distributed is the same on
+        all.
+        """
+        copies = (
+            value.values
+            if isinstance(value, tf.distribute.DistributedValues)
+            else (value,) * self._num_local
+        )
+        return [
+            copy if isinstance(copy, tf.IndexedSlices) else tf.convert_to_tensor(copy)
+            for copy in copies
+        ]
 
-    def weighted(self, value: object, *, is_gradient: bool = True, may_branch: bool = True) -> Copies:
-        """The same, ready to be summed: zero for a replica without samples, and times its share where gradients are averaged."""
+    def weighted(
+        self, value: object, *, is_gradient: bool = True, may_branch: bool = True
+    ) -> Copies:
+        """The same, ready to be summed: zero for a replica without samples, and times its share
+        where gradients are averaged.
+        """
         copies, step = self.copies(value), self.step
         if step is None or step.is_accumulated:
             return copies
@@ -132,34 +153,59 @@ class StepContext:
         if copies[0].dtype.is_integer and self.may_count_dummies(copies):
             return self.mask_dummies(copies)
         if step.shards is not None:
-            return _on_own_devices(functools.partial(zero_if_empty, may_branch=may_branch), copies, step.shards)
+            return _on_own_devices(
+                functools.partial(zero_if_empty, may_branch=may_branch), copies, step.shards
+            )
         return copies
 
     def for_accumulation(self, gradients: list[Gradient]) -> list[Gradient]:
         """Weighted gradients, still one for each replica, to be added up over steps."""
-        return gradients if self.step is None else [distribute_utils.regroup(tuple(self.weighted(each))) for each in gradients]
+        return (
+            gradients
+            if self.step is None
+            else [distribute_utils.regroup(tuple(self.weighted(each))) for each in gradients]
+        )
 
     def accumulated(self) -> contextlib.AbstractContextManager[None]:
-        """In here gradients are those of `for_accumulation`, added up: the current batch does not weight them again."""
-        return contextlib.nullcontext() if self.step is None else self.step.having(is_accumulated=True)
+        """In here gradients are those of `for_accumulation`, added up: the current batch does not
+        weight them again.
+        """
+        return (
+            contextlib.nullcontext() if self.step is None else self.step.having(is_accumulated=True)
+        )
 
     def sum_on_devices(self, gradients: list[Gradient]) -> list[tf.Tensor]:
         """The dense sum of each weighted gradient over this rank's replicas."""
-        return self.group.sum_locally([_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients])
+        return self.group.sum_locally(
+            [_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients]
+        )
 
     def tracing_stages(self) -> contextlib.AbstractContextManager[None]:
-        """In here a pipeline's stages are traced for all steps: this one's shard does not apply, and nothing counts as written."""
-        return contextlib.nullcontext() if self.step is None else self.step.having(shards=None, written={}, is_in_stage=True)
+        """In here a pipeline's stages are traced for all steps: this one's shard does not apply,
+        and nothing counts as written.
+        """
+        return (
+            contextlib.nullcontext()
+            if self.step is None
+            else self.step.having(shards=None, written={}, is_in_stage=True)
+        )
 
     def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
-        """In here this rank's only replica has this share of the batch; for a step that shards the batch itself."""
+        """In here this rank's only replica has this share of the batch; for a step that shards the
+        batch itself.
+        """
         if self.step is None:
             return contextlib.nullcontext()
         return self.step.having(shards=[BatchShard.of_share(self.group.world.num_replicas, share)])
 
 
-def _on_own_devices(function: Callable[..., Gradient], copies: Copies, *others: Sequence[object]) -> Copies:
-    """Maps over the replicas' copies. Operations without a device would all be placed on the first GPU."""
+def _on_own_devices(
+    function: Callable[..., Gradient], copies: Copies, *others: Sequence[object]
+) -> Copies:
+    """Maps over the replicas' copies.
+
+    Operations without a device would all be placed on the first GPU.
+    """
     results = []
     for copy, *arguments in zip(copies, *others, strict=False):
         with tf.device(copy.device):

@@ -10,7 +10,10 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 
 
 class DataParallelGroup:
-    """The ranks that hold the same weights as this one. By default that is all ranks, and each holds all weights."""
+    """The ranks that hold the same weights as this one.
+
+    By default that is all ranks, and each holds all weights.
+    """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
@@ -28,10 +31,14 @@ class DataParallelGroup:
         return groups
 
     def held(self, variable: tf.Variable) -> tf.Variable:
-        """The variable if this group holds it, else an empty placeholder, so that indices are equal on all ranks."""
+        """The variable if this group holds it, else an empty placeholder, so that indices are equal
+        on all ranks.
+        """
         return variable
 
-    def all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None) -> list[tf.Tensor]:
+    def all_reduce(
+        self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None
+    ) -> list[tf.Tensor]:
         """Sums tensors between local steps; compressed if a state holds the residuals."""
         return self._group.all_reduce([[tensor] for tensor in tensors], state)
 
@@ -40,8 +47,12 @@ class DataParallelGroup:
         return self._group.all_gather_stacked(array, purpose)
 
     def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Gives all groups that hold a variable the same update of it: each has rounded or compressed its own."""
+        """Gives all groups that hold a variable the same update of it: each has rounded or
+        compressed its own.
+        """
         return updates
 
     def publish_metrics(self, written: Sequence[tf.Variable], *, ends_round: bool = False) -> None:
-        """Sums metrics over the ranks of one copy of the model: their own values, or after a round their groups' totals."""
+        """Sums metrics over the ranks of one copy of the model: their own values, or after a round
+        their groups' totals.
+        """

@@ -1,6 +1,7 @@
 """Runs a replica whose shard is empty on a dummy sample, which counts for nothing.
 
-The replica's sample count and share stay 0. What it computes is discarded wherever it would leave the replica:
+The replica's sample count and share stay 0. What it computes is discarded wherever it would leave
+the replica:
 
 ```
 sums: gradients, statistics, counts    zeroed by `StepContext.weighted` and `BatchShard.mask_dummy`
@@ -31,22 +32,28 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     """Whether this rank may have to give or take a dummy sample, as far as static shapes tell."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
-    if group.is_isolated:  # no other rank can send a sample in a local step, and an invented one may be invalid
+    # No other rank can send a sample in a local step, and an invented one may be invalid.
+    if group.is_isolated:
         return False
     call = current_call()
     if call is not None and is_per_rank(call.arguments.get("x")) and has_user_code(call.model):
-        return False  # such batches are never divided, so their rows may belong together, as pairs or the nodes of a graph do
+        # Such batches are never divided, so their rows may belong together, as pairs or the nodes
+        # of a graph do.
+        return False
     shards = of_replicas(batch, group)
     counts = [static_count(shard) or 0 for shard in shards]
     world = group.active_world
     may_grow = world.is_elastic and world.has_peers
     if all(counts) and sum(counts) >= world.num_replicas and not may_grow:
         return False
-    # A step that finds its samples in the global batch by the replica's id would look for the dummy beyond the end.
+    # A step that finds its samples in the global batch by the replica's id would look for the dummy
+    # beyond the end.
     return can_copy(shards[0]) and not mentions_replica_id(call)
 
 
-def fill_empty_shards(step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples) -> Batch:
+def fill_empty_shards(
+    step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples
+) -> Batch:
     """Replaces each empty shard by a dummy sample, after the samples have been counted."""
     if step.shards is None or step.counts is None:
         return batch
@@ -55,16 +62,24 @@ def fill_empty_shards(step: Step, batch: Batch, group: ProcessGroup, dummies: Du
     with outside_xla(), tf.device("CPU:0"):
         are_empty = [tf.equal(count, 0) for count in step.counts]
         is_short = group.active_world.has_peers and tf.less(step.samples, group.local_shards()[1])
-        offered = dummies.offer(shards[0], devices[0], to_ranks=is_short, to_devices=tf.reduce_any(are_empty))
+        offered = dummies.offer(
+            shards[0], devices[0], to_ranks=is_short, to_devices=tf.reduce_any(are_empty)
+        )
     for replica, shard in enumerate(step.shards):
         if shard.has_samples is not True:
             shard.expect_dummy(are_empty[replica], is_certain=is_numeric(shards[replica]))
-            shards[replica] = dummies.fill(shards[replica], devices[replica], are_empty[replica], offered)
+            shards[replica] = dummies.fill(
+                shards[replica], devices[replica], are_empty[replica], offered
+            )
     return distribute_utils.regroup(tuple(shards))
 
 
-def without_dummy_outputs(fn: Callable[..., object], step: Step, context: StepContext) -> Callable[..., object]:
-    """Wraps a replica's function to return no prediction, and no loss to be summed, for a dummy sample."""
+def without_dummy_outputs(
+    fn: Callable[..., object], step: Step, context: StepContext
+) -> Callable[..., object]:
+    """Wraps a replica's function to return no prediction, and no loss to be summed, for a dummy
+    sample.
+    """
 
     def run(*args: object, **kwargs: object) -> object:
         outputs = fn(*args, **kwargs)
@@ -72,7 +87,11 @@ def without_dummy_outputs(fn: Callable[..., object], step: Step, context: StepCo
             return tf.nest.map_structure(context.drop_dummy, outputs)
         if step.averages or not isinstance(outputs, Mapping):
             return outputs
-        losses = {name: context.mask_dummy(value) for name, value in outputs.items() if id(value) in map(id, step.losses)}
+        losses = {
+            name: context.mask_dummy(value)
+            for name, value in outputs.items()
+            if id(value) in map(id, step.losses)
+        }
         step.losses += losses.values()
         return {**outputs, **losses} if losses else outputs
 

@@ -1,4 +1,5 @@
-"""The interface between K-FAC and a pipeline, which never has the layer inputs of a whole batch at once.
+"""The interface between K-FAC and a pipeline, which never has the layer inputs of a whole batch at
+once.
 
 Layers are identified by the index of their kernel among the optimizer's variables.
 """
@@ -19,8 +20,10 @@ class FactorSums(NamedTuple):
     sums: Mapping[int, Sequence[tf.Tensor]]
     samples: tf.Tensor
     stepped: Collection[int]  # the layers whose step counts advance
-    sum_products: Callable[[tf.Tensor], tf.Tensor]  # from this rank's inner product to the one that `kl_clip` bounds
-    owned: Collection[int] | None = None  # over ranks, where sums are already reduced: the layers that this rank updates
+    # From this rank's inner product to the one that `kl_clip` bounds.
+    sum_products: Callable[[tf.Tensor], tf.Tensor]
+    # Over ranks, where sums are already reduced: the layers that this rank updates.
+    owned: Collection[int] | None = None
     uncounted: Collection[int] = ()  # tied layers whose inner product another rank adds
 
 
@@ -35,8 +38,12 @@ class Factors(Protocol):
     def is_due(self, layers: Collection[int]) -> tf.Tensor:
         """Whether the next update of these layers needs sums."""
 
-    def sums(self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor) -> list[tf.Tensor]:
-        """The terms of a layer's factors, which add up over micro-batches and ranks; zeros without calls."""
+    def sums(
+        self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor
+    ) -> list[tf.Tensor]:
+        """The terms of a layer's factors, which add up over micro-batches and ranks; zeros without
+        calls.
+        """
 
     def using(self, sums: FactorSums) -> AbstractContextManager[None]:
         """The context of an update."""

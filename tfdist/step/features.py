@@ -18,7 +18,8 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
     all_nested = list(nested(optimizer))
     in_use = {
         Feature.DGC: sparsifies(optimizer),
-        Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None) or needs_all_gradients(optimizer),
+        Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None)
+        or needs_all_gradients(optimizer),
         Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),
         Feature.LOSS_SCALING: scales_loss(optimizer),
     }
@@ -28,7 +29,9 @@ def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features
 def callback_features(callbacks: object) -> Features:
     """Those of what `fit` was given as callbacks."""
     for callback in tf.nest.flatten(getattr(callbacks, "callbacks", callbacks)):
-        if getattr(callback, "needs_all_ranks", False) or isinstance(callback, keras.callbacks.TerminateOnNaN):
+        if getattr(callback, "needs_all_ranks", False) or isinstance(
+            callback, keras.callbacks.TerminateOnNaN
+        ):
             return {Feature.PER_STEP_CALLBACK: type(callback).__name__}
     return {}
 

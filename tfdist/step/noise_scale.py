@@ -16,11 +16,13 @@ class NoiseScaleMeter:
     S = B * (small - big) / (R - 1)         G = (R * big - small) / (R - 1)
     ```
 
-    Since the mean of |g_r|^2 is |G|^2 + S / b_r, both are unbiased. Their moving averages are `noise` and `signal`; a step whose
-    gradient is not finite, or in which one replica has all samples, is left out.
+    Since the mean of |g_r|^2 is |G|^2 + S / b_r, both are unbiased. Their moving averages are
+    `noise` and `signal`; a step whose gradient is not finite, or in which one replica has all
+    samples, is left out.
 
     Args:
-        elements: How many elements the gradients have; a reduction of less than half as many is one of statistics.
+        elements: How many elements the gradients have; a reduction of less than half as many is one
+            of statistics.
         smoothing: The decay of the moving averages.
     """
 
@@ -31,16 +33,27 @@ class NoiseScaleMeter:
         self.batches = host_variable(1.0, tf.float32)  # accumulated before each all-reduce
 
     def is_for(self, values: Sequence[Copies]) -> bool:
-        return 2 * sum(int(copies[0].shape.num_elements() or 0) for copies in values) >= self._elements
+        return (
+            2 * sum(int(copies[0].shape.num_elements() or 0) for copies in values) >= self._elements
+        )
 
     def measure(self, values: Sequence[Copies], shares: list[tf.Tensor]) -> list[tf.Tensor]:
-        """The values to all-reduce for each device: its term of `small`, and whether it has samples."""
-        norms = [_squared_norm([copies[device] for copies in values]) for device in range(len(shares))]
+        """The values to all-reduce for each device: its term of `small`, and whether it has
+        samples.
+        """
+        norms = [
+            _squared_norm([copies[device] for copies in values]) for device in range(len(shares))
+        ]
         pairs = zip(norms, shares, strict=True)
-        return [tf.stack([tf.math.divide_no_nan(norm, share), tf.cast(share > 0, tf.float32)]) for norm, share in pairs]
+        return [
+            tf.stack([tf.math.divide_no_nan(norm, share), tf.cast(share > 0, tf.float32)])
+            for norm, share in pairs
+        ]
 
     def update(self, totals: Sequence[Gradient], measured: tf.Tensor, samples: tf.Tensor) -> None:
-        """Updates the averages from the reduced gradients, the reduced result of `measure`, and the global batch size."""
+        """Updates the averages from the reduced gradients, the reduced result of `measure`, and the
+        global batch size.
+        """
         small, replicas = measured[0], measured[1]
         big = _squared_norm(totals)
         samples = tf.cast(samples, tf.float32) * self.batches.read_value()
@@ -49,7 +62,9 @@ class NoiseScaleMeter:
         is_valid = tf.math.is_finite(small) & tf.math.is_finite(big) & (replicas > 1)
         for average, value in ((self.noise, noise), (self.signal, signal)):
             old = average.read_value()
-            average.assign(tf.where(is_valid, self._smoothing * old + (1 - self._smoothing) * value, old))
+            average.assign(
+                tf.where(is_valid, self._smoothing * old + (1 - self._smoothing) * value, old)
+            )
         self.updates.assign_add(tf.cast(is_valid, tf.int64))
 
 

@@ -1,4 +1,6 @@
-"""The base of updaters under which each variable has an owner: optimizer sharding, and pipelines over ranks."""
+"""The base of updaters under which each variable has an owner: optimizer sharding, and pipelines
+over ranks.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,14 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, fill, first_copy, hide_batch_size
 from tfdist.state.chunks import view_of
-from tfdist.state.placement import Owned, OwnRows, placement_of, REPLICATED, set_placement, split_rows
+from tfdist.state.placement import (
+    Owned,
+    OwnRows,
+    placement_of,
+    REPLICATED,
+    set_placement,
+    split_rows,
+)
 from tfdist.step.components import Updater
 from tfdist.step.runner import StepRunner
 
@@ -23,11 +32,13 @@ _MIN_SHARED = 2**14  # elements; a smaller slot is not worth comparing
 
 
 class PartitionedUpdater(Updater):
-    """Keeps each variable's optimizer state on its owner during `fit`, and gathers it for saving and when `fit` ends.
+    """Keeps each variable's optimizer state on its owner during `fit`, and gathers it for saving
+    and when `fit` ends.
 
     Args:
         runner: The strategy's.
-        groups: Disjoint groups of ranks, each of which holds the whole state, partitioned in the same way.
+        groups: Disjoint groups of ranks, each of which holds the whole state, partitioned in the
+            same way.
     """
 
     is_partitioned = True
@@ -35,16 +46,24 @@ class PartitionedUpdater(Updater):
     def __init__(self, runner: StepRunner, groups: Sequence[Sequence[int]]) -> None:
         self._runner, self._group = runner, runner.group
         self._first, self._copies = list(groups[0]), len(groups)
-        self.place = next(list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks)
+        self.place = next(
+            list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks
+        )
         self._initial = weakref.WeakValueDictionary[tuple[str, tf.DType, float, int], tf.Variable]()
 
     def on_variable_created(self, variable: tf.Variable) -> None:
         """Lets new slots share one buffer of their initial value, which TensorFlow copies on write.
 
-        So the whole state never takes memory, although anything may read or load it until the first step releases it.
+        So the whole state never takes memory, although anything may read or load it until the first
+        step releases it.
         """
         weight, size = variable.tfdist_slot_of, variable.shape.num_elements() or 0
-        if weight is None or size < _MIN_SHARED or not variable.dtype.is_floating or placement_of(weight).is_sharded:
+        if (
+            weight is None
+            or size < _MIN_SHARED
+            or not variable.dtype.is_floating
+            or placement_of(weight).is_sharded
+        ):
             return
         for copy in copies(variable):
             with tf.init_scope(), tf.device(copy.device):
@@ -53,7 +72,8 @@ class PartitionedUpdater(Updater):
 
     def _share(self, copy: tf.Variable, size: int) -> None:
         values = tf.reshape(view_of(copy), [-1])
-        key = (copy.device, copy.dtype, float(values[0]), size if size % 64 else 0)  # an unaligned slice would be a copy
+        # An unaligned slice would be a copy.
+        key = (copy.device, copy.dtype, float(values[0]), size if size % 64 else 0)
         earlier = self._initial.get(key)
         shared = None if earlier is None else tf.reshape(view_of(earlier), [-1])[:size]
         if shared is not None and len(shared) == size and tf.reduce_all(shared == values):
@@ -64,15 +84,31 @@ class PartitionedUpdater(Updater):
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
         return [variable.tfdist_owner for variable in variables]
 
-    def from_owners(self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]) -> list[tf.Tensor]:
+    def from_owners(
+        self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
+    ) -> list[tf.Tensor]:
         parts = list[dict[int, tf.Tensor]]()
         for variable, owner in zip(variables, self.owners(variables), strict=True):
-            like = first_copy(variable).read_value()  # of what other ranks send, only the shape is used
-            parts.append(dict(enumerate(like[rows] for rows in self._rows(variable))) if owner == SPLIT_BY_ROWS else {owner: like})
+            # Of what other ranks send, only the shape is used.
+            like = first_copy(variable).read_value()
+            parts.append(
+                dict(enumerate(like[rows] for rows in self._rows(variable)))
+                if owner == SPLIT_BY_ROWS
+                else {owner: like}
+            )
             if self.place in parts[-1]:
-                own = hide_batch_size(compute(variable)) if owner == SPLIT_BY_ROWS else compute(variable)
-                parts[-1][self.place] = tf.ensure_shape(tf.cast(own, like.dtype), parts[-1][self.place].shape)
-        values, places = [value for part in parts for value in part.values()], [place for part in parts for place in part]
+                own = (
+                    hide_batch_size(compute(variable))
+                    if owner == SPLIT_BY_ROWS
+                    else compute(variable)
+                )
+                parts[-1][self.place] = tf.ensure_shape(
+                    tf.cast(own, like.dtype), parts[-1][self.place].shape
+                )
+        values, places = (
+            [value for part in parts for value in part.values()],
+            [place for part in parts for place in part],
+        )
         found = iter(self._group.broadcast_from(values, places))
         return [tf.concat([next(found) for _ in part], 0) for part in parts]
 
@@ -94,37 +130,64 @@ class PartitionedUpdater(Updater):
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
-        is_released = any(isinstance(placement_of(held), Owned) for held, _ in self._held(optimizer))
+        is_released = any(
+            isinstance(placement_of(held), Owned) for held, _ in self._held(optimizer)
+        )
         if is_released:
             self._gather(held for held, _ in self._held(optimizer))
         try:
             yield
         finally:
-            if is_released:  # also if the disk is full: the next step updates only a part of the state
+            # Also if the disk is full: the next step updates only a part of the state.
+            if is_released:
                 self.release(optimizer)
 
     def _rows(self, variable: tf.Variable) -> list[slice]:
         """The rows that each rank updates of a variable that is split by rows."""
         return split_rows(variable.shape[0], len(self._first))
 
-    def _held(self, optimizer: keras.optimizers.Optimizer | None) -> list[tuple[tf.Variable, tf.Variable]]:
-        """The variables that are partitioned in `fit`, each with the weight whose owner holds it."""
-        found = [(slot, variable) for each in nested(optimizer) for slot, variable in slots_of(each)]
-        return list({id(slot): (slot, variable) for slot, variable in found if not placement_of(slot).is_sharded}.values())
+    def _held(
+        self, optimizer: keras.optimizers.Optimizer | None
+    ) -> list[tuple[tf.Variable, tf.Variable]]:
+        """The variables that are partitioned in `fit`, each with the weight whose owner holds
+        it.
+        """
+        found = [
+            (slot, variable) for each in nested(optimizer) for slot, variable in slots_of(each)
+        ]
+        return list(
+            {
+                id(slot): (slot, variable)
+                for slot, variable in found
+                if not placement_of(slot).is_sharded
+            }.values()
+        )
 
     def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
         if isinstance(placement_of(held), Owned) or placement_of(variable).is_sharded:
             return
         (owner,) = self.owners([variable])
         is_mine = owner == self.place
-        rows = self._rows(held)[self.place] if owner == SPLIT_BY_ROWS else slice(None if is_mine else 0)
+        rows = (
+            self._rows(held)[self.place]
+            if owner == SPLIT_BY_ROWS
+            else slice(None if is_mine else 0)
+        )
         for copy in copies(held) if rows != slice(None) and held.shape.rank else ():
-            with tf.device(copy.device):  # a slice, even an empty one, would keep the whole buffer alive
+            # A slice, even an empty one, would keep the whole buffer alive.
+            with tf.device(copy.device):
                 fill(copy, tf.raw_ops.DeepCopy(x=view_of(copy)[rows]))
-        set_placement([held], OwnRows(rows, self._first) if owner == SPLIT_BY_ROWS else Owned(self._first[owner], is_mine=is_mine))
+        set_placement(
+            [held],
+            OwnRows(rows, self._first)
+            if owner == SPLIT_BY_ROWS
+            else Owned(self._first[owner], is_mine=is_mine),
+        )
 
     def _gather(self, variables: Iterable[tf.Variable]) -> None:
         for variable in variables:
             if isinstance(placement := placement_of(variable), Owned):
-                placement.gather_into(variable, self._group, [] if placement.is_whole else copies(variable))
+                placement.gather_into(
+                    variable, self._group, [] if placement.is_whole else copies(variable)
+                )
                 set_placement([variable], REPLICATED)

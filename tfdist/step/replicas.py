@@ -21,7 +21,8 @@ from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
 _thread = threading.local()  # each replica runs in its own thread
-# Cached for each loss object, which belongs to no strategy: tracing it again in every eager step would be slow.
+# Cached for each loss object, which belongs to no strategy: tracing it again in every eager step
+# would be slow.
 _reasons: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
@@ -47,13 +48,18 @@ def current_step() -> Step:
 
 
 def in_stage() -> bool:
-    """Whether this is a layer of a pipeline among several replicas; the pipeline itself weights its losses by their share."""
+    """Whether this is a layer of a pipeline among several replicas.
+
+    The pipeline itself weights its losses by their share.
+    """
     step = step_context().step if in_replica() else None
     return step is not None and step.is_in_stage
 
 
 def as_stage() -> contextlib.AbstractContextManager[None]:
-    """Makes `in_stage` true for the layers that a pipeline calls in Keras's own step, which weights their losses."""
+    """Makes `in_stage` true for the layers that a pipeline calls in Keras's own step, which weights
+    their losses.
+    """
     step = step_context().step if in_replica() else None
     if step is None or not step.is_keras_step or step.is_analyzed or has_custom_step(step.model):
         return contextlib.nullcontext()
@@ -61,7 +67,9 @@ def as_stage() -> contextlib.AbstractContextManager[None]:
 
 
 def corrector() -> Corrector | None:
-    """What corrects this replica's step; None if the step is not analyzed, and in code that handles replicas itself."""
+    """What corrects this replica's step; None if the step is not analyzed, and in code that handles
+    replicas itself.
+    """
     current = current_corrector()
     return current if current is not None and in_replica() else None
 
@@ -82,9 +90,11 @@ def as_one_process() -> Iterator[None]:
 
 
 def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
-    """Why a loss needs the global batch; "" if it returns one value per sample that depends on that sample only.
+    """Why a loss needs the global batch; "" if it returns one value per sample that depends on that
+    sample only.
 
-    It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only its output shape.
+    It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only
+    its output shape.
     """
     if loss not in _reasons:
         _reasons[loss] = _analyze(loss, y_true, y_pred)
@@ -93,27 +103,39 @@ def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor)
 
 def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
     try:
-        function = trace(loss.call, tf.nest.map_structure(tf.type_spec_from_value, (y_true, y_pred)))
+        function = trace(
+            loss.call, tf.nest.map_structure(tf.type_spec_from_value, (y_true, y_pred))
+        )
     except Exception as error:  # user code may raise anything
         return f"cannot be analyzed ({type(error).__name__})"
     if any(tensor.shape.rank == 0 for tensor in function.graph.outputs):
         return "returns one number for a whole batch"
-    modules = (type(loss).__module__, str(getattr(getattr(loss, "fn", None), "__module__", "keras.")))
+    modules = (
+        type(loss).__module__,
+        str(getattr(getattr(loss, "fn", None), "__module__", "keras.")),
+    )
     if not all(is_keras_module(module) for module in modules):
         return why_not_per_sample(function.graph)
-    return "compares samples" if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
+    return (
+        "compares samples" if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
+    )
 
 
 def compares_samples(loss: keras.losses.Loss, rank: int | None) -> bool:
-    """Whether a built-in loss compares samples, or sums over them before it divides, as `Dice(axis=(0, 1, 2))`."""
+    """Whether a built-in loss compares samples, or sums over them before it divides, as
+    `Dice(axis=(0, 1, 2))`.
+    """
     axes = getattr(loss, "_fn_kwargs", {}).get("axis")
     axes = axes if isinstance(axes, list | tuple) else () if axes is None else (axes,)
     is_circle = getattr(getattr(loss, "fn", None), "__name__", "") == "circle"
     return is_circle or any(axis in (0, -(rank or math.inf)) for axis in axes)
 
 
-def loss_of_global_batch(function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object) -> tf.Tensor:
-    """Calls a loss in each replica, as one process does, with the samples of all in the order of the batch.
+def loss_of_global_batch(
+    function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object
+) -> tf.Tensor:
+    """Calls a loss in each replica, as one process does, with the samples of all in the order of
+    the batch.
 
     ```
     L = loss(samples of all replicas)                           the same number on each replica
@@ -124,10 +146,16 @@ def loss_of_global_batch(function: Callable[..., tf.Tensor], y_true: object, y_p
     """
     mask = getattr(y_pred, "_keras_mask", None)
     parts = tf.nest.flatten((y_true, y_pred, sample_weight, mask))
-    batched = [index for index, part in enumerate(parts) if tf.is_tensor(part) and part.shape.rank != 0]
-    for index, samples in zip(batched, _all_gather([parts[index] for index in batched]), strict=True):
+    batched = [
+        index for index, part in enumerate(parts) if tf.is_tensor(part) and part.shape.rank != 0
+    ]
+    for index, samples in zip(
+        batched, _all_gather([parts[index] for index in batched]), strict=True
+    ):
         parts[index] = samples
-    y_true, y_pred, sample_weight, mask = tf.nest.pack_sequence_as((y_true, y_pred, sample_weight, mask), parts)
+    y_true, y_pred, sample_weight, mask = tf.nest.pack_sequence_as(
+        (y_true, y_pred, sample_weight, mask), parts
+    )
     if mask is not None:
         y_pred._keras_mask = mask
     with as_one_process():
@@ -135,9 +163,16 @@ def loss_of_global_batch(function: Callable[..., tf.Tensor], y_true: object, y_p
 
 
 def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
-    def join(distribution: tf.distribute.Strategy, *values: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
-        """The samples of all replicas in the order of the batch, and where those of each local replica begin."""
-        group, local = group_of(distribution), [list(getattr(value, "values", [value])) for value in values]
+    def join(
+        distribution: tf.distribute.Strategy, *values: tf.Tensor
+    ) -> tuple[list[tf.Tensor], tf.Tensor]:
+        """The samples of all replicas in the order of the batch, and where those of each local
+        replica begin.
+        """
+        group, local = (
+            group_of(distribution),
+            [list(getattr(value, "values", [value])) for value in values],
+        )
         counts = group.all_gather(tf.stack([tf.shape(copy, tf.int64)[0] for copy in local[0]]))
         starts = tf.cumsum(counts, exclusive=True)
         joined = [group.all_gather(tf.concat(copies, 0)) for copies in local]
@@ -148,10 +183,15 @@ def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
     sent = [tf.cast(part, tf.uint8) if part.dtype == tf.bool else part for part in own]
     joined, start = tf.distribute.get_replica_context().merge_call(join, args=tuple(sent))
     whole = [tf.cast(part, mine.dtype) for part, mine in zip(joined, own, strict=True)]
-    return [_with_gradient(*pair, start, share) if pair[0].dtype.is_floating else pair[1] for pair in zip(own, whole, strict=True)]
+    return [
+        _with_gradient(*pair, start, share) if pair[0].dtype.is_floating else pair[1]
+        for pair in zip(own, whole, strict=True)
+    ]
 
 
-def _with_gradient(own: tf.Tensor, whole: tf.Tensor, start: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
+def _with_gradient(
+    own: tf.Tensor, whole: tf.Tensor, start: tf.Tensor, share: tf.Tensor
+) -> tf.Tensor:
     @tf.custom_gradient
     def joined(own: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
         def gradient(of_whole: tf.Tensor) -> tf.Tensor:

@@ -18,18 +18,23 @@ class Step:
     Attributes:
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
-        has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed step.
-        are_nonempty: For each local replica, whether the shapes show that it has samples, even if the analysis hides them.
-        static_counts: The batch size in the shapes that each local replica sees, with a dummy sample; None if unknown.
+        has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed
+            step.
+        are_nonempty: For each local replica, whether the shapes show that it has samples, even if
+            the analysis hides them.
+        static_counts: The batch size in the shapes that each local replica sees, with a dummy
+            sample; None if unknown.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
-        has_read_sizes: Whether user code may have turned the local batch size, or values of the batch, into constants.
+        has_read_sizes: Whether user code may have turned the local batch size, or values of the
+            batch, into constants.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
         branched: The local replicas in which eager Python code has branched on the local batch.
         losses: What tapes have differentiated, in a step that is not analyzed.
         first_reduced: The first variable of the last gradient exchange.
         reduced: The ids of all variables whose gradients were reduced.
-        assigned_weights: Trainable variables to which replicas assigned values that depend on their samples, by id.
+        assigned_weights: Trainable variables to which replicas assigned values that depend on their
+            samples, by id.
         reducer_state: The compression residuals of the last exchange.
         before_barrier: Called each time the step runs, just before its barrier.
     """
@@ -40,7 +45,9 @@ class Step:
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
-        self.is_accumulated = self.is_analyzed = self.is_in_stage = self.has_static_sizes = self.has_read_sizes = False
+        self.is_accumulated = self.is_analyzed = self.is_in_stage = self.has_static_sizes = (
+            self.has_read_sizes
+        ) = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
         self.static_counts: list[int | None] = []
@@ -75,7 +82,9 @@ class Step:
             vars(self).update(before)
 
     def reaches(self, kinds: tuple[str, ...]) -> bool:
-        """Whether the current graph is that of the step, or nested in it by graphs of some classes."""
+        """Whether the current graph is that of the step, or nested in it by graphs of some
+        classes.
+        """
         graph = tf.compat.v1.get_default_graph()
         while graph is not self.graph and type(graph).__name__ in kinds:
             graph = graph.outer_graph
@@ -86,7 +95,10 @@ class Step:
         self._shapes += [f"{value.shape} {value.dtype.name}" for value in values]
         shapes = ", ".join(self._shapes)
         checksum = zlib.crc32(shapes.encode())
-        self._description = f"{self._purpose}, which reduces {len(self._shapes)} tensors ({shapes[:80]}..., {checksum:08x})"
+        self._description = (
+            f"{self._purpose}, which reduces {len(self._shapes)} tensors ({shapes[:80]}..., "
+            f"{checksum:08x})"
+        )
 
     def enter_barrier(self) -> str:
         """Returns the purpose that each step's barrier compares between ranks."""

@@ -29,15 +29,24 @@ class Weights(Component):
         """Traces a step so that it works on shards."""
         return run_phases()
 
-    def reduce_scatter(self, gradient: Gradient, state: ReducerState | None = None) -> tf.Tensor | None:
+    def reduce_scatter(
+        self, gradient: Gradient, state: ReducerState | None = None
+    ) -> tf.Tensor | None:
         """The reduced gradient of a sharded variable; None if it must be all-reduced."""
         return None
 
     def reshard(self, variables: Sequence[tf.Variable]) -> None:
-        """Makes rank 0's values of sharded variables those of the job, and frees whole copies; all ranks must call it."""
+        """Makes rank 0's values of sharded variables those of the job, and frees whole copies.
 
-    def replayable(self, step: Callable[[], object], trained: keras.Model | None) -> Callable[[], object]:
-        """An elastic job's next step, with all that must be repeated with it; called on all ranks before its snapshot."""
+        All ranks must call it.
+        """
+
+    def replayable(
+        self, step: Callable[[], object], trained: keras.Model | None
+    ) -> Callable[[], object]:
+        """An elastic job's next step, with all that must be repeated with it; called on all ranks
+        before its snapshot.
+        """
         return step
 
     def admit(self, model: keras.Model) -> None:

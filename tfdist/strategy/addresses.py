@@ -1,7 +1,8 @@
 """Finds the addresses at which this rank reaches TensorFlow's server on the others, by trying them.
 
-A host name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such an address forever. So each rank
-first answers on the server's port with a random token, which tells it apart from whatever else listens at an address.
+A host name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such
+an address forever. So each rank first answers on the server's port with a random token, which tells
+it apart from whatever else listens at an address.
 """
 
 import contextlib
@@ -41,13 +42,20 @@ class _Endpoint(NamedTuple):
 
 
 def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str]:
-    """A numeric host:port for each rank, as seen from this one. All ranks must call it, with the name of each rank's host.
+    """A numeric host:port for each rank, as seen from this one.
+
+    All ranks must call it, with the name of each rank's host.
 
     Raises:
         CommunicationError: On all ranks, if any cannot use its port or cannot reach another.
     """
     own_host = hosts[control.rank]
-    own = _Endpoint(control.rank, candidate_hosts(own_host, os.environ), _choose_port(control, hosts), secrets.token_hex(8))
+    own = _Endpoint(
+        control.rank,
+        candidate_hosts(own_host, os.environ),
+        _choose_port(control, hosts),
+        secrets.token_hex(8),
+    )
     failure = ""
     with contextlib.ExitStack() as stack:
         try:
@@ -75,12 +83,21 @@ def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str
 
 
 def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
-    """This host's addresses on the interfaces or subnets that the user has chosen; by default its name, then all its addresses."""
+    """This host's addresses on the interfaces or subnets that the user has chosen; by default its
+    name, then all its addresses.
+    """
     addresses = _interface_addresses()
     chosen = []
     for wanted in environ.get(_MPI_INTERFACES, "").split(","):
-        chosen += [address for interface, address in addresses.items() if interface == wanted or _is_in_subnet(address, wanted)]
-    return chosen or [name.strip("[]"), *(address for address in addresses.values() if address != _LOOPBACK)]
+        chosen += [
+            address
+            for interface, address in addresses.items()
+            if interface == wanted or _is_in_subnet(address, wanted)
+        ]
+    return chosen or [
+        name.strip("[]"),
+        *(address for address in addresses.values() if address != _LOOPBACK),
+    ]
 
 
 def _is_in_subnet(address: str, subnet: str) -> bool:
@@ -104,14 +121,18 @@ def _interface_addresses() -> dict[str, str]:
 def _choose_port(control: ControlPlane, hosts: Sequence[str]) -> int:
     """The first rank of a host chooses for all ranks there, so that no two choose the same port."""
     count = max(map(hosts.count, set(hosts)))
-    ports = control.all_gather_array(np.array([collective_ports(os.environ, count) or free_ports(count)]))
+    ports = control.all_gather_array(
+        np.array([collective_ports(os.environ, count) or free_ports(count)])
+    )
     host = hosts[control.rank]
     return int(ports[hosts.index(host)][hosts[: control.rank].count(host)])
 
 
 @contextlib.contextmanager
 def _answering(endpoint: _Endpoint) -> Iterator[None]:
-    """Sends the token to whoever connects; on all interfaces, where TensorFlow's server will listen."""
+    """Sends the token to whoever connects; on all interfaces, where TensorFlow's server will
+    listen.
+    """
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     stopped = threading.Event()
@@ -121,7 +142,9 @@ def _answering(endpoint: _Endpoint) -> Iterator[None]:
             with contextlib.suppress(OSError), server.accept()[0] as connection:
                 connection.sendall(endpoint.token.encode())
 
-    with socket.create_server(("", endpoint.port), family=family, dualstack_ipv6=has_ipv6, backlog=socket.SOMAXCONN) as server:
+    with socket.create_server(
+        ("", endpoint.port), family=family, dualstack_ipv6=has_ipv6, backlog=socket.SOMAXCONN
+    ) as server:
         server.settimeout(_POLL_S)
         thread = threading.Thread(target=answer, args=(server,), daemon=True, name="tfdist-answer")
         thread.start()
@@ -133,13 +156,18 @@ def _answering(endpoint: _Endpoint) -> Iterator[None]:
 
 
 def _probe_host(endpoints: Sequence[_Endpoint]) -> dict[int, str]:
-    """The addresses of one host's ranks. What has worked for one rank is tried first for the next."""
+    """The addresses of one host's ranks.
+
+    What has worked for one rank is tried first for the next.
+    """
     addresses = {}
     preferred: list[str] = []
     for endpoint in endpoints:
         address = _probe(endpoint, [*preferred, *endpoint.hosts])
         preferred = [address]
-        addresses[endpoint.rank] = f"[{address}]:{endpoint.port}" if ":" in address else f"{address}:{endpoint.port}"
+        addresses[endpoint.rank] = (
+            f"[{address}]:{endpoint.port}" if ":" in address else f"{address}:{endpoint.port}"
+        )
     return addresses
 
 
@@ -148,7 +176,10 @@ def _probe(endpoint: _Endpoint, hosts: Sequence[str]) -> str:
     attempts = []
     for host in dict.fromkeys(hosts):
         try:
-            with socket.create_connection((host, endpoint.port), _CONNECT_S) as connection, connection.makefile("rb") as reply:
+            with (
+                socket.create_connection((host, endpoint.port), _CONNECT_S) as connection,
+                connection.makefile("rb") as reply,
+            ):
                 address: str = connection.getpeername()[0]
                 if reply.read(len(endpoint.token)) != endpoint.token.encode():
                     reason = "another process answers"
@@ -166,7 +197,8 @@ def _raise_on_all_ranks(control: ControlPlane, failure: str) -> None:
     failures = list(filter(None, control.all_gather_strings(failure)))
     if failures:
         raise CommunicationError(
-            "TensorFlow's collectives need a connection between every two ranks. Choose a common network with `tfdist run "
-            f"--interface` or `-H`, or set {COLLECTIVE_PORT} to the first of some free ports that firewalls allow.",
+            "TensorFlow's collectives need a connection between every two ranks. Choose a common "
+            f"network with `tfdist run --interface` or `-H`, or set {COLLECTIVE_PORT} to the "
+            "first of some free ports that firewalls allow.",
             failures=failures[:_MAX_REPORTED],
         )

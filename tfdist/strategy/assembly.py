@@ -70,16 +70,30 @@ class Options:
         check_known("loss_reduction", self.loss_reduction, ("auto", "mean", "sum"))
         for name in ("shard_optimizer", "shard_weights"):
             check_known(name, getattr(self, name), (True, False, "hosts"))
-        if self.shard_optimizer and self.shard_weights and self.shard_optimizer != self.shard_weights:
-            message = "`shard_weights` shards the optimizer state over the same ranks: omit `shard_optimizer`."
-            raise InvalidArgumentError(message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights)
+        if (
+            self.shard_optimizer
+            and self.shard_weights
+            and self.shard_optimizer != self.shard_weights
+        ):
+            message = (
+                "`shard_weights` shards the optimizer state over the same ranks: omit "
+                "`shard_optimizer`."
+            )
+            raise InvalidArgumentError(
+                message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights
+            )
         check_known("elastic", self.elastic, (None, True, False))
         if self.sync is not None and not isinstance(self.sync, Sync):
-            raise InvalidArgumentError("`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).", sync=self.sync)
+            raise InvalidArgumentError(
+                "`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).",
+                sync=self.sync,
+            )
         if self.sync is not None:
             policy_for(self.sync)  # refuses one without a policy, also in one process
         if self.fusion_bytes < 0:
-            raise InvalidArgumentError("`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes)
+            raise InvalidArgumentError(
+                "`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes
+            )
 
     def features(self, backend: Backend) -> Features:
         """What they are in the table of `tfdist.compatibility`."""
@@ -90,7 +104,8 @@ class Options:
             Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
             Feature.ELASTIC: backend.is_elastic,
-            Feature.KERAS_2: backend.is_elastic and not KERAS_3,  # asked only then: it makes tfdist choose a Keras package
+            # Asked only then: it makes tfdist choose a Keras package.
+            Feature.KERAS_2: backend.is_elastic and not KERAS_3,
             Feature.PIPELINE: self.pipelined or None,
             Feature.PIPELINE_OVER_RANKS: self.pipelined > 1 and self.pipelined,
             Feature.NATIVE_ALL_REDUCE: self.algorithm == "engine",
@@ -113,26 +128,53 @@ class Assembly(NamedTuple):
 def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
     is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
-    vote = is_elastic and options.communicator not in ("tcp", "mpi") and can_use_horovod(options.devices, options.algorithm)
-    control, backend = communicator = create_communicator(options.communicator, is_elastic=is_elastic, votes_horovod=vote)
+    vote = (
+        is_elastic
+        and options.communicator not in ("tcp", "mpi")
+        and can_use_horovod(options.devices, options.algorithm)
+    )
+    control, backend = communicator = create_communicator(
+        options.communicator, is_elastic=is_elastic, votes_horovod=vote
+    )
     prepare_devices(backend, options.devices)
     features = options.features(backend)
-    check_compatible({**features, Feature.BACKGROUND_SYNC: None})  # one process ignores `sync`: see below
+    # One process ignores `sync`: see below.
+    check_compatible({**features, Feature.BACKGROUND_SYNC: None})
     if backend.is_elastic:
         control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
     if control.rank == 0 and name_stack(versions()) == "newer":
-        _log.warning("tfdist was tested with older versions of TensorFlow and Keras. Received: %s.", versions())
+        _log.warning(
+            "tfdist was tested with older versions of TensorFlow and Keras. Received: %s.",
+            versions(),
+        )
     coordinator = Coordinator(control, is_elastic=backend.is_elastic)
     checked = communicator._replace(control=control)
-    devices = agree_on_devices(checked, coordinator, options.devices, pipelined=bool(options.pipelined))
+    devices = agree_on_devices(
+        checked, coordinator, options.devices, pipelined=bool(options.pipelined)
+    )
     devices = _name_eager_arguments(devices, options.sync)
-    coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})  # this may initialize TensorFlow
+    # This may initialize TensorFlow.
+    coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})
 
     topology, sync = devices.topology, options.sync
-    groups = [] if backend.is_elastic else shard_groups(topology, options.shard_weights or options.shard_optimizer)
+    groups = (
+        []
+        if backend.is_elastic
+        else shard_groups(topology, options.shard_weights or options.shard_optimizer)
+    )
     has_several_devices = topology.num_replicas > topology.size
-    check_compatible({Feature.WEIGHT_SHARDING: options.shard_weights or None, Feature.SEVERAL_DEVICES: has_several_devices})
-    reduction = Reduction(options.algorithm, options.compression, options.fusion_bytes, [] if options.shard_weights else groups)
+    check_compatible(
+        {
+            Feature.WEIGHT_SHARDING: options.shard_weights or None,
+            Feature.SEVERAL_DEVICES: has_several_devices,
+        }
+    )
+    reduction = Reduction(
+        options.algorithm,
+        options.compression,
+        options.fusion_bytes,
+        [] if options.shard_weights else groups,
+    )
     executor = create_executor(communicator, coordinator, devices, reduction)
     # Federated clients are simulated in one process too.
     if (
@@ -142,23 +184,46 @@ def assemble(options: Options) -> Assembly:
         and not isinstance(sync, FederatedAveraging)
     ):
         notice(
-            _log, "There is only one %s: sync=%s does nothing.", "pipeline" if topology.size > 1 else "process", type(sync).__name__
+            _log,
+            "There is only one %s: sync=%s does nothing.",
+            "pipeline" if topology.size > 1 else "process",
+            type(sync).__name__,
         )
         sync = None
     if sync is not None:
         check_compatible(features)
-    world = World(control.rank, topology, backend.is_elastic, is_isolated=sync is not None and topology.size == 1)
-    step_options = StepOptions(options.loss_reduction, options.check_input != "off", bool(options.pipelined))
+    world = World(
+        control.rank,
+        topology,
+        backend.is_elastic,
+        is_isolated=sync is not None and topology.size == 1,
+    )
+    step_options = StepOptions(
+        options.loss_reduction, options.check_input != "off", bool(options.pipelined)
+    )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
-    if options.shard_weights == "hosts" and (backend.is_elastic or options.pipelined > 1) and control.rank == 0:
-        notice(_log, "In elastic jobs and pipelines, shard_weights='hosts' acts like True: weights are gathered across hosts.")
+    if (
+        options.shard_weights == "hosts"
+        and (backend.is_elastic or options.pipelined > 1)
+        and control.rank == 0
+    ):
+        notice(
+            _log,
+            "In elastic jobs and pipelines, shard_weights='hosts' acts like True: weights are "
+            "gathered across hosts.",
+        )
     if backend.members is not None and options.shard_weights:
-        runner.weights = weights = ElasticWeightSharding(runner, coordinator, backend.members, options.fusion_bytes)
+        runner.weights = weights = ElasticWeightSharding(
+            runner, coordinator, backend.members, options.fusion_bytes
+        )
         runner.updater = weights.updater
     elif options.pipelined > 1 and options.shard_weights:
-        runner.weights, groups = StageWeightSharding(runner, coordinator, options.pipelined, options.fusion_bytes), []
+        runner.weights, groups = (
+            StageWeightSharding(runner, coordinator, options.pipelined, options.fusion_bytes),
+            [],
+        )
     elif backend.is_elastic and options.shard_optimizer:
         runner.updater = RedundantSharding(runner)
     elif groups and options.shard_weights:
@@ -168,17 +233,27 @@ def assemble(options: Options) -> Assembly:
         if sync is None and not options.pipelined and not has_several_devices:
             runner.weights = TableSharding(runner, coordinator, groups, options.fusion_bytes)
     elif options.shard_weights and control.rank == 0:
-        notice(_log, "There is only one process to shard over: shard_weights=%r does nothing.", options.shard_weights)
+        notice(
+            _log,
+            "There is only one process to shard over: shard_weights=%r does nothing.",
+            options.shard_weights,
+        )
     if options.pipelined > 1:
-        runner.updater = owners = StageRanks(runner, backend, options.pipelined, groups, has_local_steps=sync is not None)
+        runner.updater = owners = StageRanks(
+            runner, backend, options.pipelined, groups, has_local_steps=sync is not None
+        )
         if sync is not None:
             runner.data_parallel = StageReplicas(runner, owners)
     if backend.is_elastic:
-        runner.recovery = ElasticRecovery(communicator, control, runner, coordinator, executor.host_reducer, options.algorithm)
+        runner.recovery = ElasticRecovery(
+            communicator, control, runner, coordinator, executor.host_reducer, options.algorithm
+        )
     if sync is not None:
         runner.sync = policy = policy_for(sync)(sync, runner)
         # It is saved before "compression", whose residuals it may still be writing.
-        runner.state.register("background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy)
+        runner.state.register(
+            "background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy
+        )
     synchronize_process_settings(world, control, coordinator)
     if world.has_peers:
         redirect_cached_reads()
@@ -188,7 +263,13 @@ def assemble(options: Options) -> Assembly:
     if sync is not None:
         create_deferred(sync)  # now that all ranks shuffle and split data alike
     settings = _settings(options, backend)
-    return Assembly(runner, coordinator, devices, settings, _report_path(devices, backend, options, control.rank))
+    return Assembly(
+        runner,
+        coordinator,
+        devices,
+        settings,
+        _report_path(devices, backend, options, control.rank),
+    )
 
 
 def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
@@ -197,20 +278,34 @@ def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
     if not names or devices.path.reason != STARTED_EARLY:
         return devices
     arguments = ", ".join(f"{name}=lambda: ..." for name in names)
-    reason = f"{STARTED_EARLY}. Its arguments count too, so pass them as functions: {type(sync).__name__}({arguments})"
+    reason = (
+        f"{STARTED_EARLY}. Its arguments count too, so pass them as functions: "
+        f"{type(sync).__name__}({arguments})"
+    )
     return devices._replace(path=devices.path._replace(reason=reason))
 
 
 def _report_path(devices: Devices, backend: Backend, options: Options, rank: int) -> str:
-    """The line that says how gradients travel; rank 0 logs it, unless it is the usual way between CPUs."""
+    """The line that says how gradients travel; rank 0 logs it, unless it is the usual way between
+    CPUs.
+    """
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
     topology = devices.topology
-    if isinstance(options.compression, PowerSGD) and options.compression.rank > MAX_UNROLLED_RANK and topology.num_hosts > 1:
+    if (
+        isinstance(options.compression, PowerSGD)
+        and options.compression.rank > MAX_UNROLLED_RANK
+        and topology.num_hosts > 1
+    ):
         on_host.append("PowerSGD's orthogonalization, unless XLA compiles it")
     num_across = topology.num_hosts if topology.is_even else topology.size
-    if isinstance(options.compression, str) and options.compression != "none" and num_across > 2 and devices.path.connects:
+    if (
+        isinstance(options.compression, str)
+        and options.compression != "none"
+        and num_across > 2
+        and devices.path.connects
+    ):
         on_host.append("the first of the two compressed messages of a bucket")
     is_slow, line = describe_path(devices, backend.name, options.algorithm, on_host)
     if rank == 0 and is_slow:
@@ -225,7 +320,13 @@ def _settings(options: Options, backend: Backend) -> dict[str, object]:
     return {
         **{
             name: getattr(options, name)
-            for name in ("algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer", "shard_weights")
+            for name in (
+                "algorithm",
+                "fusion_bytes",
+                "loss_reduction",
+                "shard_optimizer",
+                "shard_weights",
+            )
         },
         "communicator": backend.name,
         "compression": config_of(options.compression),

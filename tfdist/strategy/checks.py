@@ -20,61 +20,104 @@ _TIMES = (1, 2000)
 def check_same_device_type(have_gpus: Sequence[int]) -> None:
     """Refuses a job in which only some ranks see GPUs."""
     if len(set(have_gpus)) > 1:
-        message = "Every rank must see GPUs, or none: check the driver, and that containers have access to the GPUs."
-        raise UnsupportedError(message, ranks_without_gpu=[rank for rank, has in enumerate(have_gpus) if not has])
+        message = (
+            "Every rank must see GPUs, or none: check the driver, and that containers have "
+            "access to the GPUs."
+        )
+        raise UnsupportedError(
+            message, ranks_without_gpu=[rank for rank, has in enumerate(have_gpus) if not has]
+        )
 
 
-def check_call(call: Call, element_spec: object, batch_size: int | None, topology: Topology) -> None:
+def check_call(
+    call: Call, element_spec: object, batch_size: int | None, topology: Topology
+) -> None:
     """Refuses a model or dataset that would give other results than in one process."""
     model, replicas = call.model, topology.num_replicas
     if is_horovod_optimizer(getattr(model, "optimizer", None)):
         raise UnsupportedError(
-            "Pass the plain optimizer to `compile`: the strategy all-reduces the gradients, and Horovod's DistributedOptimizer "
-            "would do so once more (Keras 2) or not at all (Keras 3).",
+            "Pass the plain optimizer to `compile`: the strategy all-reduces the gradients, and "
+            "Horovod's DistributedOptimizer would do so once more (Keras 2) or not at all (Keras "
+            "3).",
             optimizer=type(model.optimizer).__name__,
         )
     if replicas > 1:
         if not call.method.startswith("predict") and is_compiled_outside(model):
-            message = "Call `compile` within `strategy.scope()`: otherwise the logged loss is not reduced over the replicas."
+            message = (
+                "Call `compile` within `strategy.scope()`: otherwise the logged loss is not "
+                "reduced over the replicas."
+            )
             raise UnsupportedError(message, compiled_outside_scope=model.name)
         _check_batched(model, element_spec)
         _check_stateless(model)
     # In validation, replicas may be without samples.
     if is_trained_on(call) and batch_size is not None and batch_size < replicas:
-        message = f"The batch size is global, so it must be at least the number of replicas ({topology})."
+        message = (
+            f"The batch size is global, so it must be at least the number of replicas ({topology})."
+        )
         raise UnsupportedError(message, batch_size=batch_size, replicas=replicas)
 
 
 def _check_stateless(model: keras.Model) -> None:
     for layer in model._flatten_layers():
         if getattr(layer, "stateful", False) and hasattr(layer, "cell"):
-            message = "A recurrent layer with stateful=True has a state for each sample of the whole batch: train it on one device."
+            message = (
+                "A recurrent layer with stateful=True has a state for each sample of the whole "
+                "batch: train it on one device."
+            )
             raise UnsupportedError(message, layer=layer.name)
 
 
 def _check_batched(model: keras.Model, element_spec: object) -> None:
-    """Refuses a dataset of single samples, whose first axis would be sharded as if it were the batch axis."""
-    inputs, x = getattr(model, "inputs", None) or [], element_spec[0] if isinstance(element_spec, tuple) else element_spec
-    if len(inputs) == 1 and isinstance(x, tf.TensorSpec) and x.shape.is_fully_defined() and x.shape == inputs[0].shape[1:]:
-        message = "A dataset must be batched, but its elements have the shape of one sample: use dataset.batch(global_batch_size)."
+    """Refuses a dataset of single samples, whose first axis would be sharded as if it were the
+    batch axis.
+    """
+    inputs, x = (
+        getattr(model, "inputs", None) or [],
+        element_spec[0] if isinstance(element_spec, tuple) else element_spec,
+    )
+    if (
+        len(inputs) == 1
+        and isinstance(x, tf.TensorSpec)
+        and x.shape.is_fully_defined()
+        and x.shape == inputs[0].shape[1:]
+    ):
+        message = (
+            "A dataset must be batched, but its elements have the shape of one sample: use "
+            "dataset.batch(global_batch_size)."
+        )
         raise UnsupportedError(message, element_shape=tuple(x.shape))
 
 
 def check_reduction(strategy: tf.distribute.Strategy) -> None:
-    """All-reduces a known gradient by both paths that optimizers use, for small and for large tensors."""
+    """All-reduces a known gradient by both paths that optimizers use, for small and for large
+    tensors.
+    """
 
     def known() -> list[tf.Tensor]:
         context = tf.distribute.get_replica_context()
         factor = tf.cast(context.replica_id_in_sync_group + 1, tf.float32)
-        return [context.all_reduce(tf.distribute.ReduceOp.SUM, factor * tf.tile(_KNOWN, [times])) for times in _TIMES]
+        return [
+            context.all_reduce(tf.distribute.ReduceOp.SUM, factor * tf.tile(_KNOWN, [times]))
+            for times in _TIMES
+        ]
 
     replicas = strategy.num_replicas_in_sync
     expected = _KNOWN * replicas * (replicas + 1) / 2
-    # Called by its name, it would be counted as one function that is traced again by each strategy, and TensorFlow would warn.
+    # Called by its name, it would be counted as one function that is traced again by each strategy,
+    # and TensorFlow would warn.
     # The base class's `run`, because ours would choose a Keras package before the program has.
-    reduction = tf.function(lambda: tf.distribute.Strategy.run(strategy, known), autograph=False).get_concrete_function()
-    received = [each for total in reduction() for each in strategy.experimental_local_results(total)]
+    reduction = tf.function(
+        lambda: tf.distribute.Strategy.run(strategy, known), autograph=False
+    ).get_concrete_function()
+    received = [
+        each for total in reduction() for each in strategy.experimental_local_results(total)
+    ]
     for rows in (np.reshape(each, [-1, len(_KNOWN)]) for each in received):
         if not (rows == expected).all():
-            message = f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
-            raise RankMismatchError(message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank)
+            message = (
+                f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
+            )
+            raise RankMismatchError(
+                message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank
+            )

@@ -27,7 +27,10 @@ from tfdist.strategy.gradient_path import GradientPath, Library
 _log = logging.getLogger(__name__)
 _HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
 _ON_DEVICES = ("auto", "engine", "hierarchical")
-"""The algorithms that have collectives of their own; the others are plans of messages between hosts."""
+"""The algorithms that have collectives of their own.
+
+The others are plans of messages between hosts.
+"""
 
 
 class Reduction(NamedTuple):
@@ -39,15 +42,29 @@ class Reduction(NamedTuple):
     shard_groups: list[tuple[int, ...]]
 
 
-def create_executor(connected: Communicator, coordinator: Coordinator, devices: Devices, options: Reduction) -> Executor:
+def create_executor(
+    connected: Communicator, coordinator: Coordinator, devices: Devices, options: Reduction
+) -> Executor:
     """All ranks must call it."""
-    (control, backend), topology, path, on_gpus = connected, devices.topology, devices.path, are_gpus(devices.own)
+    (control, backend), topology, path, on_gpus = (
+        connected,
+        devices.topology,
+        devices.path,
+        are_gpus(devices.own),
+    )
     exact = by_host = create_reducer(connected, topology, options.algorithm, on_gpus=on_gpus)
     small: BucketReducer = SmallReducer(backend)
-    collectives, local = Collectives(devices.replicas) if path.has_local_collectives else None, LocalDevices()
+    collectives, local = (
+        Collectives(devices.replicas) if path.has_local_collectives else None,
+        LocalDevices(),
+    )
     if collectives is not None:
         local = LocalCollectives(collectives.local_group(), options.fusion_bytes)
-    is_on_devices = path.between_ranks is not Library.HOST and options.algorithm in _ON_DEVICES and not backend.is_alone
+    is_on_devices = (
+        path.between_ranks is not Library.HOST
+        and options.algorithm in _ON_DEVICES
+        and not backend.is_alone
+    )
     if is_on_devices:
         everyone = None
         if collectives is not None and path.connects:
@@ -58,24 +75,46 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
         local.first = devices.replicas[0]
         exact = small = DeviceReducer(backend, local, everyone)
         if options.algorithm == "hierarchical":
-            exact = AfterLocalSum(HierarchicalReducer(*create_subgroups(backend, topology), device=local.first), local)
+            exact = AfterLocalSum(
+                HierarchicalReducer(*create_subgroups(backend, topology), device=local.first), local
+            )
     elif collectives is not None:
         exact, small = AfterLocalSum(exact, local), AfterLocalSum(small, local)
 
-    factory = ReducerFactory(backend, topology, options.compression, local.first if is_on_devices else "")
-    is_elastic = backend.is_elastic and options.compression != "none"  # also on one host, since others may join
+    factory = ReducerFactory(
+        backend, topology, options.compression, local.first if is_on_devices else ""
+    )
+    # Also on one host, since others may join.
+    is_elastic = backend.is_elastic and options.compression != "none"
     elastic = ElasticReducer(options.compression, exact, factory.device) if is_elastic else None
     compressed = elastic or factory.compressed(exact)
-    compressed = compressed if compressed is exact or collectives is None else AfterLocalSum(compressed, local)
+    compressed = (
+        compressed
+        if compressed is exact or collectives is None
+        else AfterLocalSum(compressed, local)
+    )
     to_owners = factory.to_owners(options.shard_groups) if options.shard_groups else None
     if options.compression != "none" and topology.num_hosts == 1 and control.rank == 0:
-        message = "Only traffic between hosts is compressed, and there is one host: compression=%r does nothing."
+        message = (
+            "Only traffic between hosts is compressed, and there is one host: compression=%r "
+            "does nothing."
+        )
         notice(_log, message, options.compression)
 
-    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the cores that it would overlap with.
+    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the
+    # cores that it would overlap with.
     # Not in an elastic job: a worker that joins from another host would plan other buckets.
-    fills = backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus and not backend.is_elastic
-    fusion_bytes = _HOROVOD_FUSION_BYTES if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES else options.fusion_bytes
+    fills = (
+        backend.name == "horovod"
+        and topology.num_hosts == 1
+        and not on_gpus
+        and not backend.is_elastic
+    )
+    fusion_bytes = (
+        _HOROVOD_FUSION_BYTES
+        if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES
+        else options.fusion_bytes
+    )
     executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
     executor.factory, executor.elastic_reducer = factory, elastic
     executor.local, executor.host_reducer = local, by_host
@@ -83,11 +122,23 @@ def create_executor(connected: Communicator, coordinator: Coordinator, devices: 
     return executor
 
 
-def describe_path(devices: Devices, backend: str, algorithm: str, on_host: list[str]) -> tuple[bool, str]:
-    """Whether gradients leave their devices, and a line that says how they travel; `on_host` is what else leaves them."""
-    path, topology, library = devices.path, devices.topology, "NCCL" if are_gpus(devices.own) else "a ring over CPUs"
+def describe_path(
+    devices: Devices, backend: str, algorithm: str, on_host: list[str]
+) -> tuple[bool, str]:
+    """Whether gradients leave their devices, and a line that says how they travel; `on_host` is
+    what else leaves them.
+    """
+    path, topology, library = (
+        devices.path,
+        devices.topology,
+        "NCCL" if are_gpus(devices.own) else "a ring over CPUs",
+    )
     start = f"{topology}; {', '.join(devices.own)} on this rank; backend {backend}; "
-    reason = path.reason or ("" if algorithm in _ON_DEVICES or topology.size == 1 else f"algorithm={algorithm!r} sends from there")
+    reason = path.reason or (
+        ""
+        if algorithm in _ON_DEVICES or topology.size == 1
+        else f"algorithm={algorithm!r} sends from there"
+    )
     if topology.num_replicas == 1:
         return False, f"{start}there are no gradients to exchange."
     if path == GradientPath(Library.HOST):
@@ -95,4 +146,8 @@ def describe_path(devices: Devices, backend: str, algorithm: str, on_host: list[
     if reason:
         return True, f"{start}gradients pass through host memory, since {reason}."
     rest = f"; through host memory: {', '.join(on_host)}" if on_host else ""
-    return False, f"{start}gradients stay on the devices, and are reduced by {path.between_ranks.value} ({library}){rest}."
+    return (
+        False,
+        f"{start}gradients stay on the devices, and are reduced by {path.between_ranks.value} "
+        f"({library}){rest}.",
+    )

@@ -9,7 +9,15 @@ from typing import NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from tfdist.cluster.devices import claim_gpus, default_devices, find_devices, gpu_identity, has_started, share_gpus, short_name
+from tfdist.cluster.devices import (
+    claim_gpus,
+    default_devices,
+    find_devices,
+    gpu_identity,
+    has_started,
+    share_gpus,
+    short_name,
+)
 from tfdist.cluster.driver import expects_gpus
 from tfdist.cluster.launch import COLLECTIVES, local_slot
 from tfdist.cluster.topology import Topology
@@ -31,11 +39,15 @@ _OBSTACLES = (
     "NCCL does not support a GPU shared by two processes",
 )
 _claimed: dict[tuple[str, ...] | None, list[str]] = {}
-"""What `devices` became when the GPUs of other processes were hidden, which happens once in a process, and renumbers the rest."""
+"""What `devices` became when the GPUs of other processes were hidden, which happens once in a
+process, and renumbers the rest.
+"""
 
 
 class Devices(NamedTuple):
-    """The devices of a job; `own` are this process's, and `replicas` those of them that hold a whole model."""
+    """The devices of a job; `own` are this process's, and `replicas` those of them that hold a
+    whole model.
+    """
 
     own: list[str]
     replicas: list[str]
@@ -44,7 +56,9 @@ class Devices(NamedTuple):
 
 
 def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
-    """Assigns GPUs early, by the local rank, for backends whose first message initializes TensorFlow."""
+    """Assigns GPUs early, by the local rank, for backends whose first message initializes
+    TensorFlow.
+    """
     if backend.local_rank_and_size is None:
         return
     place, processes = backend.local_rank_and_size
@@ -52,8 +66,12 @@ def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
     _claim(devices, *((0, 1) if _has_own_gpus(processes) else (place, processes)))
 
 
-def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool) -> Devices:
-    """Finds the devices of all ranks, which must match; in a pipeline, only a process's first device counts as a replica."""
+def agree_on_devices(
+    connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool
+) -> Devices:
+    """Finds the devices of all ranks, which must match; in a pipeline, only a process's first
+    device counts as a replica.
+    """
     control, backend = connected
     hosts = control.all_gather_host_names()
     prepare_tensorflow(hosts.count(hosts[control.rank]))
@@ -63,15 +81,29 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
     check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
     if not tf.config.list_physical_devices("GPU") and expects_gpus(os.environ):
         _log.warning(
-            "THIS HOST HAS GPUS, BUT TENSORFLOW FINDS NONE, so rank %d trains on the CPU. Install 'tfdist[gpu]', and run `tfdist "
-            "check`; or set CUDA_VISIBLE_DEVICES=-1 to use the CPU on purpose.",
+            "THIS HOST HAS GPUS, BUT TENSORFLOW FINDS NONE, so rank %d trains on the CPU. "
+            "Install 'tfdist[gpu]', and run `tfdist check`; or set CUDA_VISIBLE_DEVICES=-1 to "
+            "use the CPU on purpose.",
             control.rank,
         )
     is_connected = is_cluster_connected()
-    can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_connected or not has_started())))
-    obstacle = max(coordinator.gather("check the devices for NCCL", _obstacle(names, is_shared=is_shared) if on_gpus else 0))
-    path = choose_path(backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle])
-    coordinator.compare("HierarchicalStrategy", {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}})
+    can_connect = all(
+        coordinator.gather(
+            "see whether TensorFlow has started", int(is_connected or not has_started())
+        )
+    )
+    obstacle = max(
+        coordinator.gather(
+            "check the devices for NCCL", _obstacle(names, is_shared=is_shared) if on_gpus else 0
+        )
+    )
+    path = choose_path(
+        backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle]
+    )
+    coordinator.compare(
+        "HierarchicalStrategy",
+        {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}},
+    )
     if path.connects and not is_connected:
         connect_cluster(control, backend.hosts or hosts)
     coordinator.monitor.aborts_on_lost_rank = path.connects
@@ -80,30 +112,47 @@ def agree_on_devices(connected: Communicator, coordinator: Coordinator, devices:
     # This is also the barrier after which every rank's server is up.
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
     if len(set(topology.devices)) > 1:
-        raise UnsupportedError("Every rank must have the same number of devices.", devices_by_rank=topology.devices)
+        raise UnsupportedError(
+            "Every rank must have the same number of devices.", devices_by_rank=topology.devices
+        )
     return Devices(own, replicas, topology, path)
 
 
 def names_same_gpu(control: ControlPlane, hosts: Sequence[str], devices: list[str] | None) -> bool:
     """Whether the `devices` of two processes have a GPU in common."""
-    named = [name for name in map(short_name, devices) if "GPU" in name] if isinstance(devices, list | tuple) else []
-    keys = [zlib.crc32(f"{hosts[control.rank]} {gpu_identity()} {name}".encode()) for name in set(named)]
-    everyone = control.all_gather_array(np.array([-1 - control.rank, *keys], np.int64))  # never empty
+    named = (
+        [name for name in map(short_name, devices) if "GPU" in name]
+        if isinstance(devices, list | tuple)
+        else []
+    )
+    keys = [
+        zlib.crc32(f"{hosts[control.rank]} {gpu_identity()} {name}".encode()) for name in set(named)
+    ]
+    # Never empty.
+    everyone = control.all_gather_array(np.array([-1 - control.rank, *keys], np.int64))
     return len(set(everyone)) < len(everyone)
 
 
 def _obstacle(names: Sequence[str], *, is_shared: bool) -> int:
     """The index in `_OBSTACLES` of why NCCL would refuse some devices."""
-    is_split = any(len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in tf.config.get_visible_devices("GPU"))
-    return 3 if is_shared else 2 if is_split else int(not all("GPU" in name.upper() for name in names))
+    is_split = any(
+        len(tf.config.get_logical_device_configuration(gpu) or ()) > 1
+        for gpu in tf.config.get_visible_devices("GPU")
+    )
+    return (
+        3 if is_shared else 2 if is_split else int(not all("GPU" in name.upper() for name in names))
+    )
 
 
-def place_among_sharers(control: ControlPlane, hosts: Sequence[str], *, is_elastic: bool) -> tuple[int, int]:
+def place_among_sharers(
+    control: ControlPlane, hosts: Sequence[str], *, is_elastic: bool
+) -> tuple[int, int]:
     """This process's place among those of its host that see the same GPUs, and their number."""
     identities = control.all_gather_array(np.array([zlib.crc32(gpu_identity().encode())]))
     places = list(zip(hosts, identities, strict=True))
     sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
-    # A worker that joins later cannot ask the others yet, so in an elastic job the launcher says which share is free.
+    # A worker that joins later cannot ask the others yet, so in an elastic job the launcher says
+    # which share is free.
     count = len(tf.config.get_visible_devices("GPU"))
     slot = local_slot(os.environ) if is_elastic and count else None
     if slot is not None and count < slot[1] and count < len(tf.config.list_physical_devices("GPU")):
@@ -114,21 +163,29 @@ def place_among_sharers(control: ControlPlane, hosts: Sequence[str], *, is_elast
 
 
 def _has_own_gpus(processes: int) -> bool:
-    """Whether the launcher or the script has chosen GPUs for this process, so that it sees fewer than its host has processes."""
+    """Whether the launcher or the script has chosen GPUs for this process, so that it sees fewer
+    than its host has processes.
+    """
     visible = tf.config.get_visible_devices("GPU")
-    were_chosen = "CUDA_VISIBLE_DEVICES" in os.environ or visible != tf.config.list_physical_devices("GPU")
+    were_chosen = (
+        "CUDA_VISIBLE_DEVICES" in os.environ or visible != tf.config.list_physical_devices("GPU")
+    )
     return were_chosen and len(visible) < processes
 
 
 def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
-    """The devices that the user named, or this process's share of the GPUs; none if it has no GPU."""
+    """The devices that the user named, or this process's share of the GPUs; none if it has no
+    GPU.
+    """
     if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
         return [] if devices is None else devices
     key, visible = None if devices is None else tuple(devices), tf.config.get_visible_devices("GPU")
     if key in _claimed:
         return _claimed[key]
     if devices is None:
-        names = [f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))]
+        names = [
+            f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))
+        ]
     else:
         names = claim_gpus(devices, hides_others=sharers > 1)
     if tf.config.get_visible_devices("GPU") != visible:

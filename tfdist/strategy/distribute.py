@@ -14,11 +14,12 @@ from tfdist.strategy.hierarchical import HierarchicalStrategy
 def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     """Distributes all Keras models that the program creates from here on.
 
-    Call it before creating the model and the dataset. No scope is needed, and nothing else changes: `fit`,
-    `evaluate` and `predict` print on rank 0 only, unless you pass `verbose`.
+    Call it before creating the model and the dataset. No scope is needed, and nothing else changes:
+    `fit`, `evaluate` and `predict` print on rank 0 only, unless you pass `verbose`.
 
-    Repeating the call, as when a notebook cell is run twice, returns the same strategy. To return to single-process
-    training, call `tf.distribute.experimental_set_strategy(None)`. Like all strategy state, it applies to the calling thread.
+    Repeating the call, as when a notebook cell is run twice, returns the same strategy. To return
+    to single-process training, call `tf.distribute.experimental_set_strategy(None)`. Like all
+    strategy state, it applies to the calling thread.
 
     Args:
         *args: The arguments of `HierarchicalStrategy`.
@@ -48,13 +49,18 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     strategy.distributes_with = (args, kwargs)
     tf.distribute.experimental_set_strategy(strategy)
     if threading.current_thread() is not threading.main_thread():
-        # TensorFlow would close the scope after the thread has ended, and fail: so the scope is never freed.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(tf.compat.v1.get_default_graph()._global_distribute_strategy_scope))
+        # TensorFlow would close the scope after the thread has ended, and fail: so the scope is
+        # never freed.
+        ctypes.pythonapi.Py_IncRef(
+            ctypes.py_object(tf.compat.v1.get_default_graph()._global_distribute_strategy_scope)
+        )
     _patch_reset_graph()
     return strategy
 
 
-@patch("Keras's `clear_session` starts a new graph, with which TensorFlow forgets the global strategy.")
+@patch(
+    "Keras's `clear_session` starts a new graph, with which TensorFlow forgets the global strategy."
+)
 def _patch_reset_graph(patch: Patch) -> None:
     reset = tf.compat.v1.reset_default_graph
 
@@ -65,5 +71,6 @@ def _patch_reset_graph(patch: Patch) -> None:
         if hasattr(current, "distributes_with"):
             tf.distribute.experimental_set_strategy(current)
 
-    for module in (tf.compat.v1, tf.compat.v2.compat.v1):  # Keras 3 finds it in the first, Keras 2 in the second
+    # Keras 3 finds it in the first, Keras 2 in the second.
+    for module in (tf.compat.v1, tf.compat.v2.compat.v1):
         patch.set(module, "reset_default_graph", reset_and_set_again)

@@ -1,4 +1,6 @@
-"""Whether an elastic job sends by Horovod: after a failure its NCCL can start again, which TensorFlow's cannot."""
+"""Whether an elastic job sends by Horovod: after a failure its NCCL can start again, which
+TensorFlow's cannot.
+"""
 
 import importlib
 import logging
@@ -15,17 +17,24 @@ _log = logging.getLogger(__name__)
 
 
 def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
-    """This process's vote. Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own."""
+    """This process's vote.
+
+    Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own.
+    """
     if devices is not None or algorithm != "auto" or os.environ.get(COLLECTIVES) == "host":
         return False
-    if os.environ.get(PATIENCE):  # Horovod does not notice a rank that stalls within a step, so it would not be dropped
+    # Horovod does not notice a rank that stalls within a step, so it would not be dropped.
+    if os.environ.get(PATIENCE):
         return False
     gpus = tf.config.get_visible_devices("GPU")
-    if not gpus or any(len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in gpus):
+    if not gpus or any(
+        len(tf.config.get_logical_device_configuration(gpu) or ()) > 1 for gpu in gpus
+    ):
         return False
     try:
         hvd = importlib.import_module("horovod.tensorflow")
-        return bool(hvd.nccl_built() and hvd.gloo_built())  # only its Gloo controller can start again
+        # Only its Gloo controller can start again.
+        return bool(hvd.nccl_built() and hvd.gloo_built())
     except Exception as error:  # a build for another TensorFlow fails in many ways
         _log.info("Horovod failed to load: %r", error)
         return False

@@ -8,7 +8,9 @@ from tfdist.arguments import check_known
 from tfdist.cluster.launch import COLLECTIVES
 from tfdist.comm.backends.backend import Backend
 
-STARTED_EARLY = "TensorFlow was already initialized; create the strategy before any tensor, dataset or model"
+STARTED_EARLY = (
+    "TensorFlow was already initialized; create the strategy before any tensor, dataset or model"
+)
 
 
 class Library(enum.Enum):
@@ -36,9 +38,16 @@ class GradientPath(NamedTuple):
 
 
 def choose_path(
-    backend: Backend, environ: Mapping[str, str], *, on_gpus: bool, can_connect: bool, obstacle: str = ""
+    backend: Backend,
+    environ: Mapping[str, str],
+    *,
+    on_gpus: bool,
+    can_connect: bool,
+    obstacle: str = "",
 ) -> GradientPath:
-    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs; `obstacle` is why NCCL would refuse."""
+    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs;
+    `obstacle` is why NCCL would refuse.
+    """
     wanted = environ.get(COLLECTIVES) or "auto"
     check_known(COLLECTIVES, wanted, ("auto", "device", "host"))
     if not on_gpus and wanted != "device":
@@ -47,16 +56,23 @@ def choose_path(
         if backend.has_gpu_kernels:
             return GradientPath(Library.HOROVOD)
         return GradientPath(Library.HOST, reason=obstacle or f"{COLLECTIVES} is 'host'")
-    # After a failed collective TensorFlow refuses all later ones, so a job that survives failures cannot use them.
+    # After a failed collective TensorFlow refuses all later ones, so a job that survives failures
+    # cannot use them.
     is_local = not backend.is_elastic
     if backend.is_alone:
         return GradientPath(Library.TENSORFLOW, is_local)
     if backend.name == "horovod" and (backend.has_gpu_kernels or not on_gpus):
         return GradientPath(Library.HOROVOD, is_local)
     if backend.name == "horovod":
-        reason = "Horovod was built without NCCL; build it with HOROVOD_GPU_OPERATIONS=NCCL, or use another launcher"
+        reason = (
+            "Horovod was built without NCCL; build it with HOROVOD_GPU_OPERATIONS=NCCL, or use "
+            "another launcher"
+        )
     elif backend.is_elastic:
-        reason = "the job is elastic, so NCCL requires Horovod: install it on all hosts, and pass communicator='horovod'"
+        reason = (
+            "the job is elastic, so NCCL requires Horovod: install it on all hosts, and pass "
+            "communicator='horovod'"
+        )
     elif not can_connect:
         reason = STARTED_EARLY
     else:

@@ -36,42 +36,51 @@ DistributedDataset: TypeAlias = tf.distribute.DistributedDataset
 
 
 class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
-    """Data-parallel training of a Keras model on all devices of all processes, each with a shard of every batch.
+    """Data-parallel training of a Keras model on all devices of all processes, each with a shard of
+    every batch.
 
     ```
     gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's samples ) )
     ```
 
-    Weights after a step are those that one process would have after the same global batch. The batch size passed to a dataset, or
-    to `fit`, is the global one; it is divided among the replicas as evenly as possible, and each sample has the same weight.
+    Weights after a step are those that one process would have after the same global batch. The
+    batch size passed to a dataset, or to `fit`, is the global one; it is divided among the replicas
+    as evenly as possible, and each sample has the same weight.
 
     Args:
-        devices: This process's devices, such as `["GPU:0", "GPU:1"]`. Defaults to its share of the host's GPUs, or, without
-            GPUs, all logical CPUs.
-        communicator: The backend: "local", "horovod", "mpi", "tcp", "auto" to follow the launcher, or a `ClusterResolver`.
-            Defaults to `"auto"`.
-        fusion_bytes: The gradient bucket size in bytes, capped at an eighth of all gradients; 0 disables fusion. Defaults to
-            16 MiB, or to Horovod's 128 MiB when it runs on the CPUs of one host.
-        compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd", a `compression.PowerSGD`
-            with custom settings, or `None`. Defaults to `None`.
-        algorithm: The all-reduce: "engine" is the backend's own; over MPI or TCP also "ring", "halving_doubling", "binary_blocks",
-            "hierarchical", "hierarchical_master", "hybrid"; "auto" picks the fastest by a cost model. Defaults to `"auto"`.
-        pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline spans; `True` for 1. Defaults
-            to `False`: each device is a replica.
-        check_input: How much of their input ranks compare: "auto" the start of each sample, "every" all of it, "first"
-            the first batch only, "off" nothing. Defaults to `"auto"`.
-        sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults to `None`.
-        elastic: Whether `fit` continues after a rank is lost. Enabled by default under `tfdist run --min-np`.
-        shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its optimizer state; "hosts" for one
-            rank of each host. Defaults to `False`.
-        loss_reduction: How a custom `train_step` reduces its loss over a replica's samples. "auto" infers it from what the step
-            computes, and corrects or refuses what would differ from one process. "mean" averages the replicas' gradients and "sum"
-            adds them up; both turn that analysis off. Defaults to `"auto"`.
-        shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer state (ZeRO stage 3, FSDP);
-            "hosts" shards within each host. Needs one process for each device. Defaults to `False`.
+        devices: This process's devices, such as `["GPU:0", "GPU:1"]`. Defaults to its share of the
+            host's GPUs, or, without GPUs, all logical CPUs.
+        communicator: The backend: "local", "horovod", "mpi", "tcp", "auto" to follow the launcher,
+            or a `ClusterResolver`. Defaults to `"auto"`.
+        fusion_bytes: The gradient bucket size in bytes, capped at an eighth of all gradients; 0
+            disables fusion. Defaults to 16 MiB, or to Horovod's 128 MiB when it runs on the CPUs of
+            one host.
+        compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd",
+            a `compression.PowerSGD` with custom settings, or `None`. Defaults to `None`.
+        algorithm: The all-reduce: "engine" is the backend's own; over MPI or TCP also "ring",
+            "halving_doubling", "binary_blocks", "hierarchical", "hierarchical_master", "hybrid";
+            "auto" picks the fastest by a cost model. Defaults to `"auto"`.
+        pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline
+            spans; `True` for 1. Defaults to `False`: each device is a replica.
+        check_input: How much of their input ranks compare: "auto" the start of each sample, "every"
+            all of it, "first" the first batch only, "off" nothing. Defaults to `"auto"`.
+        sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults
+            to `None`.
+        elastic: Whether `fit` continues after a rank is lost. Enabled by default under
+            `tfdist run --min-np`.
+        shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its
+            optimizer state; "hosts" for one rank of each host. Defaults to `False`.
+        loss_reduction: How a custom `train_step` reduces its loss over a replica's samples. "auto"
+            infers it from what the step computes, and corrects or refuses what would differ from
+            one process. "mean" averages the replicas' gradients and "sum" adds them up; both turn
+            that analysis off. Defaults to `"auto"`.
+        shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer
+            state (ZeRO stage 3, FSDP); "hosts" shards within each host. Needs one process for each
+            device. Defaults to `False`.
 
     Raises:
-        InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is given twice.
+        InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is
+            given twice.
         LaunchError: If the process was started as one of several and no backend reaches the others.
 
     Example:
@@ -109,7 +118,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
         self._final_results: dict[int, tf.Tensor] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
-        # The parent class makes Keras average metrics over processes; its constructor would start TensorFlow's cluster.
+        # The parent class makes Keras average metrics over processes; its constructor would start
+        # TensorFlow's cluster.
         tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, found.replicas, runner))
         choice.when_chosen(patch_keras)
 
@@ -119,7 +129,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver | None:
-        """The cluster resolver, for scripts that read their task from it; None if no TF_CONFIG is set and none was given."""
+        """The cluster resolver, for scripts that read their task from it; None if no TF_CONFIG is
+        set and none was given.
+        """
         if self._cluster_resolver is None and os.environ.get("TF_CONFIG"):
             self._cluster_resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         return self._cluster_resolver
@@ -151,7 +163,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def gradient_path(self) -> str:
-        """One line that names the devices, the backend, and how gradients travel; on GPUs it is logged at the start."""
+        """One line that names the devices, the backend, and how gradients travel; on GPUs it is
+        logged at the start.
+        """
         return self._gradient_path
 
     @property
@@ -165,16 +179,28 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return self._world.topology
 
     def __repr__(self) -> str:
-        settings = {**self._settings, **{name: getattr(self, name) for name in ("devices", "pipelined", "rank", "size")}}
-        settings |= {"num_replicas_in_sync": self._world.num_replicas, "topology": str(self.topology)}
-        return f"{type(self).__name__}(\n" + "".join(f"    {name}={value!r},\n" for name, value in sorted(settings.items())) + ")"
+        settings = {
+            **self._settings,
+            **{name: getattr(self, name) for name in ("devices", "pipelined", "rank", "size")},
+        }
+        settings |= {
+            "num_replicas_in_sync": self._world.num_replicas,
+            "topology": str(self.topology),
+        }
+        return (
+            f"{type(self).__name__}(\n"
+            + "".join(f"    {name}={value!r},\n" for name, value in sorted(settings.items()))
+            + ")"
+        )
 
     @contextlib.contextmanager
     def chief_first(self) -> Iterator[None]:
-        """Runs a block, such as a download, on rank 0 first, then on one rank of each other host, then on the rest.
+        """Runs a block, such as a download, on rank 0 first, then on one rank of each other host,
+        then on the rest.
 
-        No rank sees partial results, whether hosts share a disk or not. Call it on all ranks, and skip work that is already done.
-        Processes that join an elastic job later do not wait for each other.
+        No rank sees partial results, whether hosts share a disk or not. Call it on all ranks, and
+        skip work that is already done. Processes that join an elastic job later do not wait for
+        each other.
 
         Example:
             >>> strategy = HierarchicalStrategy()
@@ -191,12 +217,13 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def broadcast(self, model: keras.Model, *optimizers: keras.optimizers.Optimizer) -> None:
         """Broadcasts rank 0's current weights and optimizer state to all ranks.
 
-        Call it on all ranks before a custom training loop, after rank 0 alone has loaded a checkpoint; `fit` does so by itself.
+        Call it on all ranks before a custom training loop, after rank 0 alone has loaded a
+        checkpoint; `fit` does so by itself.
 
         Args:
             model: A Keras model that was built, in this strategy's scope, on every rank.
-            *optimizers: Its optimizers besides the compiled one, as in a custom training loop. If one trains other models too,
-                and with Keras 2, call its `build` on all ranks first.
+            *optimizers: Its optimizers besides the compiled one, as in a custom training loop. If
+                one trains other models too, and with Keras 2, call its `build` on all ranks first.
 
         Example:
             >>> strategy = HierarchicalStrategy()
@@ -206,29 +233,51 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> strategy.broadcast(model, optimizer)
         """
         for optimizer in filter(None, (getattr(model, "optimizer", None), *optimizers)):
-            if not getattr(optimizer, "built", True) and model.trainable_variables:  # else the first step creates them
+            # Else the first step creates them.
+            if not getattr(optimizer, "built", True) and model.trainable_variables:
                 adopt(optimizer, self)
                 with self.scope():
                     optimizer.build(model.trainable_variables)
-        of_optimizers = [variable for optimizer in optimizers for variable in optimizer_variables(optimizer)]
-        self.extended.runner.initial_values.compare_local_copies(training_variables_of(model) + of_optimizers)
+        of_optimizers = [
+            variable for optimizer in optimizers for variable in optimizer_variables(optimizer)
+        ]
+        self.extended.runner.initial_values.compare_local_copies(
+            training_variables_of(model) + of_optimizers
+        )
         self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
         self.extended.runner.weights.reshard(training_variables_of(model) + of_optimizers)
         finalize_layers(model)
 
-    def run(self, fn: Callable[..., object], args: Batch = (), kwargs: Keywords = None, options: RunOptions = None) -> object:
+    def run(
+        self,
+        fn: Callable[..., object],
+        args: Batch = (),
+        kwargs: Keywords = None,
+        options: RunOptions = None,
+    ) -> object:
         """Runs `fn` on every replica; see `tf.distribute.Strategy.run`."""
-        # A user's `if` and `for` over tensors are converted, as TensorFlow does it; our own code is not.
+        # A user's `if` and `for` over tensors are converted, as TensorFlow does it; our own code is
+        # not.
         status = tf.__internal__.autograph.control_status_ctx()
-        return self._run(tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False), args, kwargs, options)
+        return self._run(
+            tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False),
+            args,
+            kwargs,
+            options,
+        )
 
     @tf.autograph.experimental.do_not_convert
-    def _run(self, fn: Callable[..., object], args: Batch, kwargs: Keywords, options: RunOptions) -> object:
+    def _run(
+        self, fn: Callable[..., object], args: Batch, kwargs: Keywords, options: RunOptions
+    ) -> object:
         check_keras_package()
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs
-        final = {**self.extended.means, **global_metrics(current_call(), outputs, self.extended.means)}
+        final = {
+            **self.extended.means,
+            **global_metrics(current_call(), outputs, self.extended.means),
+        }
         if final:
             outputs = {**outputs, **final}
             # Keras will now reduce these over the ranks, although they are global already.
@@ -236,7 +285,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return outputs
 
     @tf.autograph.experimental.do_not_convert
-    def reduce(self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None) -> tf.Tensor:
+    def reduce(
+        self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None
+    ) -> tf.Tensor:
         """Reduces `value` over all replicas; see `tf.distribute.Strategy.reduce`."""
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.reduce(reduce_op, part, axis), value)
@@ -244,7 +295,10 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             return value
         if self._world.has_other_replicas:
             check_numbers(value)
-        if axis is not None and all(tf.convert_to_tensor(part).shape.rank == 0 for part in self.experimental_local_results(value)):
+        if axis is not None and all(
+            tf.convert_to_tensor(part).shape.rank == 0
+            for part in self.experimental_local_results(value)
+        ):
             axis = None
         return super().reduce(reduce_op, value, axis)
 
@@ -256,7 +310,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return super().gather(value, axis)
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
-        """Reports, for each transformation of a dataset, whether each rank applies it to all samples or only to its own.
+        """Reports, for each transformation of a dataset, whether each rank applies it to all
+        samples or only to its own.
 
         Example:
             >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))
@@ -267,12 +322,18 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """
         return explain_dataset(dataset, self._world)
 
-    def experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: InputOptions = None) -> DistributedDataset:
-        """Shards each batch of a dataset over the replicas; see `tf.distribute.Strategy.experimental_distribute_dataset`."""
+    def experimental_distribute_dataset(
+        self, dataset: tf.data.Dataset, options: InputOptions = None
+    ) -> DistributedDataset:
+        """Shards each batch of a dataset over the replicas; see
+        `tf.distribute.Strategy.experimental_distribute_dataset`.
+        """
         self.preflight.before_dataset(dataset)
         return super().experimental_distribute_dataset(dataset, options)
 
-    def distribute_datasets_from_function(self, dataset_fn: DatasetFn, options: InputOptions = None) -> DistributedDataset:
+    def distribute_datasets_from_function(
+        self, dataset_fn: DatasetFn, options: InputOptions = None
+    ) -> DistributedDataset:
         """Feeds the replicas of each process from its own dataset; see `tf.distribute.Strategy`."""
         self.preflight.before_dataset(None)
         return super().distribute_datasets_from_function(dataset_fn, options)

@@ -28,9 +28,18 @@ class Preflight:
     """Refuses what would silently train wrongly, and starts all ranks from the same state."""
 
     def __init__(
-        self, strategy: tf.distribute.Strategy, runner: StepRunner, coordinator: Coordinator, settings: dict[str, object]
+        self,
+        strategy: tf.distribute.Strategy,
+        runner: StepRunner,
+        coordinator: Coordinator,
+        settings: dict[str, object],
     ) -> None:
-        self._strategy, self._runner, self._coordinator, self._settings = strategy, runner, coordinator, settings
+        self._strategy, self._runner, self._coordinator, self._settings = (
+            strategy,
+            runner,
+            coordinator,
+            settings,
+        )
         self._reduction_checked = False
 
     def before_fit(self, arguments: dict[str, object]) -> None:
@@ -48,15 +57,20 @@ class Preflight:
         for component in self._runner.components:
             component.on_fit_end(model, completed=completed)
         if completed:
-            self._runner.inputs.dataset = None  # its arrays may be large, and strategies live as long as the process
-            if not self._runner.recovery.is_elastic:  # else a rank that is lost now would end a training that is done
+            # Its arrays may be large, and strategies live as long as the process.
+            self._runner.inputs.dataset = None
+            # Else a rank that is lost now would end a training that is done.
+            if not self._runner.recovery.is_elastic:
                 self._runner.compare_weights(model)
 
     def before_train_on_batch(self, call: Call) -> None:
         """Prepares a step that reads no dataset."""
         if Feature.SHARDING in self._runner.features:
             optimizer = getattr(call.model, "optimizer", None)
-            check_compatible({Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3}, optimizer_features(optimizer))
+            check_compatible(
+                {Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3},
+                optimizer_features(optimizer),
+            )
         for component in self._runner.components:
             component.on_train_on_batch(call)
 
@@ -67,7 +81,11 @@ class Preflight:
         batch_size = None if dataset is None or is_client else static_batch_size(dataset)
         if call is not None:
             self._prepare_model(call, dataset, batch_size)
-        settings: dict[str, Any] = {"global batch size": batch_size, "strategy": self._settings, "versions": versions()}
+        settings: dict[str, Any] = {
+            "global batch size": batch_size,
+            "strategy": self._settings,
+            "versions": versions(),
+        }
         if call is not None and is_trained_on(call):
             runner.recovery.compare_settings(lambda: {**settings, **lasting_settings(call)})
         if runner.recovery.is_prepared() or self._strategy.size == 1:
@@ -75,16 +93,23 @@ class Preflight:
             return
         if dataset is not None and unseeded_shuffle(dataset):
             raise UnsupportedError(
-                "All ranks must shuffle identically, but this dataset was shuffled without a seed before the strategy was "
-                "created. Create the strategy first, or use shuffle(..., seed=1).",
+                "All ranks must shuffle identically, but this dataset was shuffled without a "
+                "seed before the strategy was created. Create the strategy first, or use "
+                "shuffle(..., seed=1).",
                 seed=None,
             )
         if call is not None:
             settings |= call_settings(call)
-            if dataset is None or runner.sync.has_client_data or is_per_rank(call.arguments.get("x")):
-                settings[call.method].pop("class_weight", None)  # each rank may have counted the classes of its own samples
+            if (
+                dataset is None
+                or runner.sync.has_client_data
+                or is_per_rank(call.arguments.get("x"))
+            ):
+                # Each rank may have counted the classes of its own samples.
+                settings[call.method].pop("class_weight", None)
             if not self._are_optimizers_alike(call):
-                settings["optimizer"].pop("learning_rate", None)  # rank 0 broadcasts it, with the rest of its state
+                # Rank 0 broadcasts it, with the rest of its state.
+                settings["optimizer"].pop("learning_rate", None)
         self._coordinator.compare(call.method if call else "training", settings)
         if not self._reduction_checked:
             self._reduction_checked = True
@@ -93,17 +118,24 @@ class Preflight:
         runner.initial_values.broadcast_new()
         if call is not None:
             # Ranks that exchange in every step compare the rest before the first one.
-            runner.initial_values.compare(call.model, is_thorough=call.method == "fit" and runner.sync.has_local_steps)
+            runner.initial_values.compare(
+                call.model, is_thorough=call.method == "fit" and runner.sync.has_local_steps
+            )
             finalize_layers(call.model)
 
-    def _prepare_model(self, call: Call, dataset: tf.data.Dataset | None, batch_size: int | None) -> None:
+    def _prepare_model(
+        self, call: Call, dataset: tf.data.Dataset | None, batch_size: int | None
+    ) -> None:
         # Imported late, since they subclass Keras: see `_compat/keras_version.py`.
         from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
         from tfdist.mixed_precision import LossScaleOptimizer
 
         optimizer, trains = getattr(call.model, "optimizer", None), is_trained_on(call)
-        global_size = None if dataset is None or is_per_rank(dataset) else batch_size  # by the policy OFF, a batch is one rank's
-        check_call(call, getattr(dataset, "element_spec", None), global_size, self._strategy.topology)
+        # By the policy OFF, a batch is one rank's.
+        global_size = None if dataset is None or is_per_rank(dataset) else batch_size
+        check_call(
+            call, getattr(dataset, "element_spec", None), global_size, self._strategy.topology
+        )
         self._check_features(call.model, trains=trains)
         make_replica_safe(optimizer)
         adopt(optimizer, self._strategy)
@@ -116,19 +148,29 @@ class Preflight:
         features = dict(model_features(model))
         if trains:
             features |= optimizer_features(getattr(model, "optimizer", None))
-            features[Feature.POWER_SGD] = isinstance(self._settings["compression"], dict) and self._settings["compression"]
+            features[Feature.POWER_SGD] = (
+                isinstance(self._settings["compression"], dict) and self._settings["compression"]
+            )
             features[Feature.FP16] = self._settings["compression"] == "fp16"
-        if not is_running():  # a model's own `fit` is a custom training loop, whose steps are never local or repeated
+        # A model's own `fit` is a custom training loop, whose steps are never local or repeated.
+        if not is_running():
             features |= {Feature.ELASTIC: None, Feature.STALE_GRADIENTS: None}
         check_compatible(features)
 
     def _are_optimizers_alike(self, call: Call) -> bool:
-        """Whether all ranks have taken as many steps; where one alone has loaded a file, the others' have no variables yet."""
-        model, iterations = call.model, getattr(getattr(call.model, "optimizer", None), "iterations", None)
+        """Whether all ranks have taken as many steps; where one alone has loaded a file, the
+        others' have no variables yet.
+        """
+        model, iterations = (
+            call.model,
+            getattr(getattr(call.model, "optimizer", None), "iterations", None),
+        )
         if iterations is None:
             return True
         steps = int(first_copy(unwrap(iterations)).numpy())
-        numbers = self._coordinator.gather(f"{call.method}: compare optimizers", len(all_variables(model)) * 2**40 + steps)
+        numbers = self._coordinator.gather(
+            f"{call.method}: compare optimizers", len(all_variables(model)) * 2**40 + steps
+        )
         if len({number >> 40 for number in numbers}) > 1:
             with self._strategy.scope():
                 build_optimizer(model)
@@ -138,4 +180,8 @@ class Preflight:
 def versions() -> dict[str, str]:
     """The versions of TensorFlow, Keras and tfdist."""
     # Importing the top-level package here would invert the layers.
-    return {"tensorflow": tf.__version__, "keras": keras.__version__, "tfdist": sys.modules["tfdist"].__version__}
+    return {
+        "tensorflow": tf.__version__,
+        "keras": keras.__version__,
+        "tfdist": sys.modules["tfdist"].__version__,
+    }

@@ -20,17 +20,21 @@ def is_cluster_connected() -> bool:
 
 
 def connect_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
-    """Starts TensorFlow as part of a cluster. All ranks must call it once, before TensorFlow has started.
+    """Starts TensorFlow as part of a cluster.
 
-    Unlike `MultiWorkerMirroredStrategy`, it starts no coordination service. Collectives need none, and it would swallow SIGTERM,
-    and end a job that a scheduler suspends for ten seconds. The `Monitor` and the launcher detect lost ranks instead.
+    All ranks must call it once, before TensorFlow has started.
+
+    Unlike `MultiWorkerMirroredStrategy`, it starts no coordination service. Collectives need none,
+    and it would swallow SIGTERM, and end a job that a scheduler suspends for ten seconds. The
+    `Monitor` and the launcher detect lost ranks instead.
     """
     addresses = reachable_addresses(control, hosts)
     _bypass_proxy(addresses)
     runtime = context.context()
     runtime.configure_collective_ops(
         collective_leader=_LEADER,
-        # The leader never sees an operation's `communication_hint`, and only NCCL has a reduce-scatter. CPUs ignore it.
+        # The leader never sees an operation's `communication_hint`, and only NCCL has a
+        # reduce-scatter. CPUs ignore it.
         use_nccl_communication=True,
         device_filters=(f"/job:worker/task:{control.rank}",),
         scoped_allocator_enabled_ops=(),  # it would merge consecutive buckets

@@ -10,10 +10,11 @@ _Value = TypeVar("_Value")
 
 
 class Deferred(Generic[_Value]):
-    """An attribute that may be set to a function, which is called for the value when that is first read.
+    """An attribute that may be set to a function, which is called for the value when that is first
+    read.
 
-    Creating an optimizer or a dataset initializes TensorFlow, after which a strategy can neither assign GPUs nor connect them.
-    `check` validates a value, and returns what to store.
+    Creating an optimizer or a dataset initializes TensorFlow, after which a strategy can neither
+    assign GPUs nor connect them. `check` validates a value, and returns what to store.
     """
 
     def __init__(self, check: Callable[[_Value], _Value]) -> None:
@@ -32,14 +33,19 @@ class Deferred(Generic[_Value]):
         if callable(attributes[self._name]):
             value = attributes[self._name]()
             if value is None or callable(value):
-                raise InvalidArgumentError(f"The function passed as `{self._name}` must return its value.", **{self._name: value})
+                raise InvalidArgumentError(
+                    f"The function passed as `{self._name}` must return its value.",
+                    **{self._name: value},
+                )
             attributes[self._name] = self._check(value)
         stored: _Value = attributes[self._name]
         return stored
 
 
 class Sync:
-    """The settings of a sync policy; `tfdist.sync.policies.registry` says which policy runs them."""
+    """The settings of a sync policy; `tfdist.sync.policies.registry` says which policy runs
+    them.
+    """
 
     def get_config(self) -> dict[str, object]:
         """The settings, which must be the same on all ranks."""
@@ -52,13 +58,16 @@ class Sync:
     @property
     def features(self) -> Features:
         """What these settings are in the table of `tfdist.compatibility`."""
-        return dict.fromkeys((Feature.SYNC, Feature.RANK_SYNC, Feature.CUSTOM_SYNC), type(self).__name__)
+        return dict.fromkeys(
+            (Feature.SYNC, Feature.RANK_SYNC, Feature.CUSTOM_SYNC), type(self).__name__
+        )
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Sync) and self.get_config() == other.get_config()
 
     def __hash__(self) -> int:
-        return hash(frozenset(vars(self)))  # the names alone, since an optimizer is equal to another one with the same settings
+        # The names alone, since an optimizer is equal to another one with the same settings.
+        return hash(frozenset(vars(self)))
 
 
 def _deferrable(sync: Sync) -> list[str]:
@@ -68,7 +77,11 @@ def _deferrable(sync: Sync) -> list[str]:
 def eager_arguments(sync: Sync) -> list[str]:
     """The names of the arguments that hold objects of TensorFlow, and could have been functions."""
     values = vars(sync)
-    return [name for name in _deferrable(sync) if values[name] is not None and not callable(values[name])]
+    return [
+        name
+        for name in _deferrable(sync)
+        if values[name] is not None and not callable(values[name])
+    ]
 
 
 def create_deferred(sync: Sync) -> None:
@@ -80,7 +93,13 @@ def create_deferred(sync: Sync) -> None:
 def check_outer_optimizer(optimizer: _Value) -> _Value:
     """Returns None or an unused Keras optimizer, and refuses anything else."""
     if optimizer is not None and not hasattr(optimizer, "apply_gradients"):
-        raise InvalidArgumentError("`outer_optimizer` must be a Keras optimizer, or return one.", outer_optimizer=optimizer)
-    if getattr(optimizer, "_trainable_variables", None) or getattr(optimizer, "_index_dict", None):  # Keras 3, Keras 2
-        raise InvalidArgumentError("`outer_optimizer` is built for other variables: pass a new one.", outer_optimizer=optimizer)
+        raise InvalidArgumentError(
+            "`outer_optimizer` must be a Keras optimizer, or return one.", outer_optimizer=optimizer
+        )
+    # Keras 3, Keras 2.
+    if getattr(optimizer, "_trainable_variables", None) or getattr(optimizer, "_index_dict", None):
+        raise InvalidArgumentError(
+            "`outer_optimizer` is built for other variables: pass a new one.",
+            outer_optimizer=optimizer,
+        )
     return optimizer

@@ -14,21 +14,24 @@ _LAMBDA, _DECAY, _EPSILON = np.array([2.0, 0.95, 1e-7], np.float32)
 
 
 class BoundedStaleness(Sync):
-    """Stale-synchronous training: a rank may be some steps ahead of the slowest, while gradients are all-reduced.
+    """Stale-synchronous training: a rank may be some steps ahead of the slowest, while gradients
+    are all-reduced.
 
     ```
     step t of each rank k:    g_k(t) = gradient of its samples at w(t);   their all-reduce G(t) starts
                               w(t + 1) = the optimizer's step from w(t) with G(t - s)
     ```
 
-    A rank waits only if another one is more than s steps behind, or an all-reduce takes over s steps. All ranks have the same
-    weights after the same number of steps, and a run is reproducible bit for bit. The first s steps of a `fit` get a gradient
-    of 0, and the gradients of its last s are not used: one `fit` of many epochs is better than many of one.
+    A rank waits only if another one is more than s steps behind, or an all-reduce takes over s
+    steps. All ranks have the same weights after the same number of steps, and a run is reproducible
+    bit for bit. The first s steps of a `fit` get a gradient of 0, and the gradients of its last s
+    are not used: one `fit` of many epochs is better than many of one.
 
     Args:
         staleness: s, 0 or more; with 0, ranks exchange in every step as without `sync`.
-        compensation: The correction of a stale gradient. "delay" corrects it by the change of the weights since then,
-            "rate" divides it by s, which SGD takes as a lower learning rate. Defaults to `None`: no correction.
+        compensation: The correction of a stale gradient. "delay" corrects it by the change of the
+            weights since then, "rate" divides it by s, which SGD takes as a lower learning rate.
+            Defaults to `None`: no correction.
 
     Raises:
         ValueError: If `staleness` is below 0, or the compensation is unknown.
@@ -37,18 +40,27 @@ class BoundedStaleness(Sync):
         >>> strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.BoundedStaleness(3, compensation="delay"))
 
     References:
-        Ho et al. 2013, whose bound this is; a rank there sees what has arrived, so that no two runs are the same. "delay": Zheng et
-        al. 2016, arXiv 1609.08326, in its adaptive form, of the mean gradient. "rate": Zhang et al. 2015, arXiv 1511.05950.
+        Ho et al. 2013, whose bound this is; a rank there sees what has arrived, so that no two runs
+        are the same. "delay": Zheng et al. 2016, arXiv 1609.08326, in its adaptive form, of the
+        mean gradient. "rate": Zhang et al. 2015, arXiv 1511.05950.
     """
 
     def __init__(self, staleness: int, compensation: Compensation | None = None) -> None:
-        check_number("staleness", staleness, lambda s: s >= 0 and s == int(s), "a number of steps, 0 or more")
+        check_number(
+            "staleness", staleness, lambda s: s >= 0 and s == int(s), "a number of steps, 0 or more"
+        )
         if compensation is not None and compensation not in get_args(Compensation):
-            raise InvalidArgumentError("`compensation` must be 'delay', 'rate' or None.", compensation=compensation)
+            raise InvalidArgumentError(
+                "`compensation` must be 'delay', 'rate' or None.", compensation=compensation
+            )
         self.staleness, self.compensation = staleness, compensation
 
     def correct(
-        self, gradient: np.ndarray, now: np.ndarray, then: np.ndarray, mean_square: np.ndarray | None
+        self,
+        gradient: np.ndarray,
+        now: np.ndarray,
+        then: np.ndarray,
+        mean_square: np.ndarray | None,
     ) -> tuple[np.ndarray, np.ndarray | None]:
         """Applies the compensation.
 
@@ -71,8 +83,12 @@ class BoundedStaleness(Sync):
         if self.compensation is None or self.staleness == 0:
             return gradient, None
         squares = gradient * gradient
-        mean_square = squares if mean_square is None else _DECAY * mean_square + (1 - _DECAY) * squares
-        return gradient + _LAMBDA / np.sqrt(mean_square + _EPSILON) * squares * (now - then), mean_square
+        mean_square = (
+            squares if mean_square is None else _DECAY * mean_square + (1 - _DECAY) * squares
+        )
+        return gradient + _LAMBDA / np.sqrt(mean_square + _EPSILON) * squares * (
+            now - then
+        ), mean_square
 
     @property
     def features(self) -> Features:

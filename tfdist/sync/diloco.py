@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 
 class DiLoCo(LocalSGD):
-    """`LocalSGD` for slow networks: hundreds of local steps, then one outer step of SGD with Nesterov momentum.
+    """`LocalSGD` for slow networks: hundreds of local steps, then one outer step of SGD with
+    Nesterov momentum.
 
     ```
     D = mean over ranks of (w - w_k)      after H steps of AdamW on each rank k
@@ -23,8 +24,8 @@ class DiLoCo(LocalSGD):
     Args:
         every_steps: H. Defaults to 500.
         start_step: The first local step. Defaults to 0.
-        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
-            the strategy rules out NCCL. Defaults to the SGD above.
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works
+            too, but creating it before the strategy rules out NCCL. Defaults to the SGD above.
         scope: What trains locally: "ranks" or "hosts". Defaults to "ranks".
         fragments: The number of fragments in which weights are sent, in turn. Defaults to 1.
 
@@ -39,7 +40,9 @@ class DiLoCo(LocalSGD):
         self,
         every_steps: int = 500,
         start_step: int = 0,
-        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
+        outer_optimizer: keras.optimizers.Optimizer
+        | Callable[[], keras.optimizers.Optimizer]
+        | None = None,
         scope: Scope = "ranks",
         fragments: int = 1,
     ) -> None:
@@ -49,6 +52,7 @@ class DiLoCo(LocalSGD):
 
 
 def _nesterov_sgd() -> keras.optimizers.Optimizer:
-    from tfdist._compat.keras_version import keras  # not earlier: a script may not have chosen Keras's settings
+    # Not earlier: a script may not have chosen Keras's settings.
+    from tfdist._compat.keras_version import keras
 
     return keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)

@@ -22,12 +22,15 @@ def _check_clients(clients: Sequence[tf.data.Dataset] | None) -> Sequence[tf.dat
     datasets = clients if isinstance(clients, list | tuple) else [clients]
     if not datasets or not all(hasattr(dataset, "element_spec") for dataset in datasets):
         kinds = sorted({type(dataset).__name__ for dataset in datasets})
-        raise InvalidArgumentError("`clients` must be a list of batched datasets, one for each client.", clients=kinds)
+        raise InvalidArgumentError(
+            "`clients` must be a list of batched datasets, one for each client.", clients=kinds
+        )
     return list(clients)
 
 
 class FederatedAveraging(Sync):
-    """Federated averaging: in each epoch of `fit`, clients train on private data, and all continue from the weighted mean.
+    """Federated averaging: in each epoch of `fit`, clients train on private data, and all continue
+    from the weighted mean.
 
     ```
     w = weights that all have
@@ -37,25 +40,30 @@ class FederatedAveraging(Sync):
                   w = w - D, or the outer optimizer's step with the gradient D
     ```
 
-    Each rank is a client and passes its own data to `fit`; or `clients` are simulated, assigned to ranks so as to balance their
-    steps, and `fit` takes no data. The batch size is that of a client. The optimizer state is reset for each client, including
-    the step count that a schedule reads: to change the learning rate between rounds, use `LearningRateScheduler`. Batch
-    normalization statistics are averaged like weights. A client that has not finished when the epoch ends is left out.
-    `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number of rounds. In an elastic job, the
-    other ranks retrain the simulated clients of a lost rank; a rank that is itself a client drops out.
+    Each rank is a client and passes its own data to `fit`; or `clients` are simulated, assigned to
+    ranks so as to balance their steps, and `fit` takes no data. The batch size is that of a client.
+    The optimizer state is reset for each client, including the step count that a schedule reads: to
+    change the learning rate between rounds, use `LearningRateScheduler`. Batch normalization
+    statistics are averaged like weights. A client that has not finished when the epoch ends is left
+    out. `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number
+    of rounds. In an elastic job, the other ranks retrain the simulated clients of a lost rank; a
+    rank that is itself a client drops out.
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.
         fraction: C, in (0, 1]; at least one client takes part. Defaults to 1.
         proximal: mu, 0 or more: holds clients near the common weights. Defaults to 0.
-        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
-            the strategy rules out NCCL. Defaults to `None`: the plain mean.
-        clients: A function that returns a batched `tf.data.Dataset` for each simulated client, the same list on all ranks. The
-            list itself works too, but also rules out NCCL. Defaults to `None`.
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works
+            too, but creating it before the strategy rules out NCCL. Defaults to `None`: the plain
+            mean.
+        clients: A function that returns a batched `tf.data.Dataset` for each simulated client, the
+            same list on all ranks. The list itself works too, but also rules out NCCL. Defaults to
+            `None`.
         seed: The seed of the client sampling. Defaults to 0.
 
     Raises:
-        ValueError: If a number is outside its range, the optimizer has been used, or there is no client.
+        ValueError: If a number is outside its range, the optimizer has been used, or there is no
+            client.
 
     Example:
         >>> def clients():
@@ -64,8 +72,8 @@ class FederatedAveraging(Sync):
         >>> strategy = tfdist.HierarchicalStrategy(sync=sync)        # then model.fit(epochs=100)
 
     References:
-        McMahan et al. 2016, arXiv 1602.05629, algorithm 1. `proximal`: Li et al. 2018, arXiv 1812.06127. `outer_optimizer`: Reddi
-        et al. 2020, arXiv 2003.00295.
+        McMahan et al. 2016, arXiv 1602.05629, algorithm 1. `proximal`: Li et al. 2018, arXiv
+        1812.06127. `outer_optimizer`: Reddi et al. 2020, arXiv 2003.00295.
     """
 
     outer_optimizer: Deferred[keras.optimizers.Optimizer | None] = Deferred(check_outer_optimizer)
@@ -76,11 +84,18 @@ class FederatedAveraging(Sync):
         local_epochs: int = 1,
         fraction: float = 1.0,
         proximal: float = 0.0,
-        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
+        outer_optimizer: keras.optimizers.Optimizer
+        | Callable[[], keras.optimizers.Optimizer]
+        | None = None,
         clients: Sequence[tf.data.Dataset] | Callable[[], Sequence[tf.data.Dataset]] | None = None,
         seed: int = 0,
     ) -> None:
-        check_number("local_epochs", local_epochs, lambda n: n >= 1 and n == int(n), "a number of epochs, 1 or more")
+        check_number(
+            "local_epochs",
+            local_epochs,
+            lambda n: n >= 1 and n == int(n),
+            "a number of epochs, 1 or more",
+        )
         check_number("fraction", fraction, lambda c: 0 < c <= 1, "a number in (0, 1]")
         check_number("proximal", proximal, lambda mu: mu >= 0, "a number, 0 or more")
         self.local_epochs, self.fraction, self.proximal = local_epochs, fraction, proximal

@@ -16,7 +16,8 @@ Scope = Literal["ranks", "hosts"]
 
 
 class LocalSGD(Sync):
-    """Local SGD: each rank takes some steps alone, after which all continue from the mean of their weights.
+    """Local SGD: each rank takes some steps alone, after which all continue from the mean of their
+    weights.
 
     ```
     w = weights that all ranks have
@@ -26,22 +27,26 @@ class LocalSGD(Sync):
                    w = outer optimizer's step with the gradient D    with one
     ```
 
-    Ranks read the same batches as without `sync`. They synchronize after every H steps, at the end of an epoch, and before
-    `evaluate` and `predict`, so all ranks validate, save and return the same weights, and an epoch's metrics cover all samples.
-    Batch normalization statistics and the moving averages of `use_ema` are averaged too. Other optimizer state and a loss scale
-    stay local until `fit` ends; then all ranks get those of rank 0.
+    Ranks read the same batches as without `sync`. They synchronize after every H steps, at the end
+    of an epoch, and before `evaluate` and `predict`, so all ranks validate, save and return the
+    same weights, and an epoch's metrics cover all samples. Batch normalization statistics and the
+    moving averages of `use_ema` are averaged too. Other optimizer state and a loss scale stay local
+    until `fit` ends; then all ranks get those of rank 0.
 
-    With `fragments`, no step waits for the whole model: every H / P steps the next of P fragments is sent, and the mean of the
-    previous one, which was in flight meanwhile, is applied. What a rank has changed since it sent a fragment is kept on top.
+    With `fragments`, no step waits for the whole model: every H / P steps the next of P fragments
+    is sent, and the mean of the previous one, which was in flight meanwhile, is applied. What a
+    rank has changed since it sent a fragment is kept on top.
 
     With H = 1 and SGD without momentum, the weights are those of synchronous training.
 
     Args:
         every_steps: H, 1 or more.
         start_step: The first local step. Defaults to 0.
-        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works too, but creating it before
-            the strategy rules out NCCL. Defaults to `None`: the plain mean.
-        scope: What trains locally: "ranks", or "hosts", whose ranks all-reduce in every step. Defaults to "ranks".
+        outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works
+            too, but creating it before the strategy rules out NCCL. Defaults to `None`: the plain
+            mean.
+        scope: What trains locally: "ranks", or "hosts", whose ranks all-reduce in every step.
+            Defaults to "ranks".
         fragments: P, from 1 to H. Defaults to 1: all weights at once.
 
     Raises:
@@ -51,9 +56,10 @@ class LocalSGD(Sync):
         >>> strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(every_steps=8))
 
     References:
-        Stich 2018, arXiv 1805.09767, algorithm 1. `start_step`: Lin et al. 2018, arXiv 1808.07217. `outer_optimizer`: Wang et al.
-        2019, arXiv 1910.00643. `fragments`: Douillard et al. 2025, arXiv 2501.18512, which may drop a part of what a rank has
-        changed meanwhile. Unlike in these papers, an epoch's end ends a round too.
+        Stich 2018, arXiv 1805.09767, algorithm 1. `start_step`: Lin et al. 2018, arXiv 1808.07217.
+        `outer_optimizer`: Wang et al. 2019, arXiv 1910.00643. `fragments`: Douillard et al. 2025,
+        arXiv 2501.18512, which may drop a part of what a rank has changed meanwhile. Unlike in
+        these papers, an epoch's end ends a round too.
     """
 
     outer_optimizer: Deferred[keras.optimizers.Optimizer | None] = Deferred(check_outer_optimizer)
@@ -62,15 +68,36 @@ class LocalSGD(Sync):
         self,
         every_steps: int,
         start_step: int = 0,
-        outer_optimizer: keras.optimizers.Optimizer | Callable[[], keras.optimizers.Optimizer] | None = None,
+        outer_optimizer: keras.optimizers.Optimizer
+        | Callable[[], keras.optimizers.Optimizer]
+        | None = None,
         scope: Scope = "ranks",
         fragments: int = 1,
     ) -> None:
-        check_number("every_steps", every_steps, lambda n: n >= 1 and n == int(n), "a number of steps, 1 or more")
-        check_number("start_step", start_step, lambda n: n >= 0 and n == int(n), "a number of steps, 0 or more")
-        check_number("fragments", fragments, lambda n: 1 <= n <= every_steps and n == int(n), "a number from 1 to `every_steps`")
+        check_number(
+            "every_steps",
+            every_steps,
+            lambda n: n >= 1 and n == int(n),
+            "a number of steps, 1 or more",
+        )
+        check_number(
+            "start_step",
+            start_step,
+            lambda n: n >= 0 and n == int(n),
+            "a number of steps, 0 or more",
+        )
+        check_number(
+            "fragments",
+            fragments,
+            lambda n: 1 <= n <= every_steps and n == int(n),
+            "a number from 1 to `every_steps`",
+        )
         check_known("scope", scope, get_args(Scope))
-        self.every_steps, self.start_step, self.outer_optimizer = every_steps, start_step, outer_optimizer
+        self.every_steps, self.start_step, self.outer_optimizer = (
+            every_steps,
+            start_step,
+            outer_optimizer,
+        )
         self.scope, self.fragments = scope, fragments
 
     @property

@@ -22,12 +22,18 @@ Jit: TypeAlias = bool | Literal["auto"]
 
 
 def run_compiled(
-    step: Callable[[], _Result], devices: Sequence[str], jit: Jit, report: Callable[[str], None], *, is_repeatable: bool = True
+    step: Callable[[], _Result],
+    devices: Sequence[str],
+    jit: Jit,
+    report: Callable[[str], None],
+    *,
+    is_repeatable: bool = True,
 ) -> _Result:
     """Traces `step`, and calls it in the current graph, compiled.
 
-    XLA compiles for one device, and cannot call a backend. So the traced graph is cut at each collective, and each part becomes a
-    compiled function. That needs nothing of the step's code, which may be the user's and have several optimizers.
+    XLA compiles for one device, and cannot call a backend. So the traced graph is cut at each
+    collective, and each part becomes a compiled function. That needs nothing of the step's code,
+    which may be the user's and have several optimizers.
 
     Args:
         step: Runs all local replicas.
@@ -42,38 +48,57 @@ def run_compiled(
     graph = _trace(step)
     replicas = [name for name in map(short_name, devices) if name]
     captured = graph.external_captures
-    placed = PlacedGraph(graph, [Input(_device_of(tensor)) for tensor in captured], replicas, replicas[0])
+    placed = PlacedGraph(
+        graph, [Input(_device_of(tensor)) for tensor in captured], replicas, replicas[0]
+    )
     unsupported = {op.type: op.name for op in placed.unsupported()}
     if unsupported and jit is True:
         raise CompilationError(
-            "XLA cannot compile some operations of the step. Move strings and Python functions into the dataset, set "
-            "`maximum_iterations` on loops, or compile the model with jit_compile=False.",
+            "XLA cannot compile some operations of the step. Move strings and Python functions "
+            "into the dataset, set `maximum_iterations` on loops, or compile the model with "
+            "jit_compile=False.",
             operations=unsupported,
         )
     if unsupported:
         report(f"XLA cannot compile {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}
     return structured_like(
-        graph, _call(rewrite(placed, functions, compiles=not unsupported, leads=is_repeatable), functions, graph)
+        graph,
+        _call(
+            rewrite(placed, functions, compiles=not unsupported, leads=is_repeatable),
+            functions,
+            graph,
+        ),
     )
 
 
-def structured_like(graph: tf.Graph, outputs: Sequence[tf.Tensor]) -> tf.types.experimental.TensorLike:
+def structured_like(
+    graph: tf.Graph, outputs: Sequence[tf.Tensor]
+) -> tf.types.experimental.TensorLike:
     """What a traced function returns, with other tensors in place of its outputs."""
     for output, traced in zip(outputs, graph.outputs, strict=True):
         output.set_shape(traced.shape)
     remaining = iter(outputs)
-    flat = [each if each is None else next(remaining) for each in tf.nest.flatten(graph.structured_outputs, expand_composites=True)]
+    flat = [
+        each if each is None else next(remaining)
+        for each in tf.nest.flatten(graph.structured_outputs, expand_composites=True)
+    ]
     return tf.nest.pack_sequence_as(graph.structured_outputs, flat, expand_composites=True)
 
 
 def is_compiler_failure(error: tf.errors.OpError, *, is_harmless: bool = False) -> bool:
-    """Whether XLA has failed to compile a segment; if `is_harmless`, one before which the step had changed nothing."""
-    return (LEADING_SEGMENT if is_harmless else SEGMENT) in error.message and ("tf2xla" in error.message or "XLA" in error.message)
+    """Whether XLA has failed to compile a segment; if `is_harmless`, one before which the step had
+    changed nothing.
+    """
+    return (LEADING_SEGMENT if is_harmless else SEGMENT) in error.message and (
+        "tf2xla" in error.message or "XLA" in error.message
+    )
 
 
 def _trace(step: Callable[[], object]) -> tf.Graph:
-    """Traces as `tf.function(jit_compile=True)` does: the gradients of branches and loops differ in XLA's context."""
+    """Traces as `tf.function(jit_compile=True)` does: the gradients of branches and loops differ in
+    XLA's context.
+    """
     graph, in_xla = func_graph.FuncGraph("tfdist_step"), control_flow_ops.XLAControlFlowContext()
     setattr(graph, COMPILED, True)
     in_xla.Enter()
@@ -86,15 +111,24 @@ def _trace(step: Callable[[], object]) -> tf.Graph:
 def _device_of(tensor: tf.Tensor) -> str | None:
     """The device of the variable that a captured tensor is the handle of."""
     while tensor.dtype == tf.resource and tf.is_symbolic_tensor(tensor):
-        outer = [external for external, internal in getattr(tensor.graph, "captures", ()) if internal is tensor]
+        outer = [
+            external
+            for external, internal in getattr(tensor.graph, "captures", ())
+            if internal is tensor
+        ]
         if not outer:
             break
         (tensor,) = outer
     return short_name(tensor.device) if tensor.dtype == tf.resource else None
 
 
-def _call(main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph) -> list[tf.Tensor]:
-    """Calls a function on what `traced` has captured. The current graph keeps the functions alive."""
+def _call(
+    main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph
+) -> list[tf.Tensor]:
+    """Calls a function on what `traced` has captured.
+
+    The current graph keeps the functions alive.
+    """
     graph = tf.compat.v1.get_default_graph()
     for function in traced._functions.values():
         graph._add_function_recursive(function)
@@ -103,12 +137,22 @@ def _call(main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph
             context.context().add_function_def(definition)
         # The traced graph owns the Python functions that operations call.
         source = traced if definition is main else None
-        function = atomic_function.AtomicFunction(name, context.context(), function_type.FunctionType([]), cached_graph=source)
+        function = atomic_function.AtomicFunction(
+            name, context.context(), function_type.FunctionType([]), cached_graph=source
+        )
         graph._add_function_recursive(function)
     dtypes = [tensor.dtype for tensor in traced.outputs]
     attributes = {
         "f": tf.compat.v1.AttrValue(func=tf.compat.v1.NameAttrList(name=main.signature.name)),
-        "Tin": tf.compat.v1.AttrValue(list={"type": [each.type for each in main.signature.input_arg]}),
-        "Tout": tf.compat.v1.AttrValue(list={"type": [each.type for each in main.signature.output_arg]}),
+        "Tin": tf.compat.v1.AttrValue(
+            list={"type": [each.type for each in main.signature.input_arg]}
+        ),
+        "Tout": tf.compat.v1.AttrValue(
+            list={"type": [each.type for each in main.signature.output_arg]}
+        ),
     }
-    return list(graph._create_op_internal("StatefulPartitionedCall", traced.external_captures, dtypes, attrs=attributes).outputs)
+    return list(
+        graph._create_op_internal(
+            "StatefulPartitionedCall", traced.external_captures, dtypes, attrs=attributes
+        ).outputs
+    )

@@ -17,13 +17,25 @@ _FUNCTION_ATTRIBUTES: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("While", "StatelessWhile"), ("cond", "body")),
 }
 # The shapes of their results depend on values.
-_DYNAMIC = frozenset(("DynamicPartition", "ListDiff", "Unique", "UniqueV2", "UniqueWithCounts", "UniqueWithCountsV2", "Where"))
+_DYNAMIC = frozenset(
+    (
+        "DynamicPartition",
+        "ListDiff",
+        "Unique",
+        "UniqueV2",
+        "UniqueWithCounts",
+        "UniqueWithCountsV2",
+        "Where",
+    )
+)
 _SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
 """The input that alone decides on the number of rows of the result."""
 
 
 class Input(NamedTuple):
-    """What is known of an input of a graph: its device if it is a variable, and whether its shape varies from step to step."""
+    """What is known of an input of a graph: its device if it is a variable, and whether its shape
+    varies from step to step.
+    """
 
     device: str | None
     is_dynamic: bool = False
@@ -61,69 +73,129 @@ class PlacedGraph:
         default: The device of an operation that neither names one nor follows an input.
     """
 
-    def __init__(self, graph: tf.Graph, inputs: Sequence[Input], replicas: Sequence[str], default: str) -> None:
+    def __init__(
+        self, graph: tf.Graph, inputs: Sequence[Input], replicas: Sequence[str], default: str
+    ) -> None:
         self.graph, self._replicas, self._default = graph, replicas, default
-        self._variables = {tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)}
-        self._dynamic = {tensor.name for tensor, given in zip(graph.inputs, inputs, strict=True) if given.is_dynamic}
+        self._variables = {
+            tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)
+        }
+        self._dynamic = {
+            tensor.name
+            for tensor, given in zip(graph.inputs, inputs, strict=True)
+            if given.is_dynamic
+        }
         self.operations: dict[tf.Operation, Placed] = {}
         for op in needed_operations(graph):
             self.operations[op] = self._place(op)
 
     def unsupported(self) -> list[tf.Operation]:
         """The user's operations that XLA cannot compile, also in the functions that it calls."""
-        bodies = [body for placed in self.operations.values() if placed.is_cut for body in placed.bodies.values()]
+        bodies = [
+            body
+            for placed in self.operations.values()
+            if placed.is_cut
+            for body in placed.bodies.values()
+        ]
         own = [placed.op for placed in self.operations.values() if placed.is_unsupported]
         return own + [op for body in bodies for op in body.unsupported()]
 
     def _place(self, op: tf.Operation) -> Placed:
         node = op.node_def
         placed = Placed(op, node, self._device_of(op), reason_of(node))
-        self._variables.update((output.name, placed.device) for output in op.outputs if output.dtype == tf.resource)
+        self._variables.update(
+            (output.name, placed.device) for output in op.outputs if output.dtype == tf.resource
+        )
         placed.bodies = self._place_bodies(placed)
         if placed.reason is None:
             # A call, branch or loop is compiled as a whole if all in it can be, on its device.
             inner = [each for body in placed.bodies.values() for each in body.operations.values()]
-            placed.is_cut = any(each.reason is not None or each.device not in (None, placed.device) for each in inner)
-        if placed.reason is Outside.DYNAMIC or op.type in _DYNAMIC or any(tensor.name in self._dynamic for tensor in op.inputs):
+            placed.is_cut = any(
+                each.reason is not None or each.device not in (None, placed.device)
+                for each in inner
+            )
+        if (
+            placed.reason is Outside.DYNAMIC
+            or op.type in _DYNAMIC
+            or any(tensor.name in self._dynamic for tensor in op.inputs)
+        ):
             placed.reason = Outside.DYNAMIC
-            if op.type not in _SHAPE_INPUTS or op.inputs[_SHAPE_INPUTS[op.type]].name in self._dynamic:  # integers may be sizes
-                self._dynamic.update(each.name for each in op.outputs if each.dtype.is_integer or not each.shape.is_fully_defined())
+            # Integers may be sizes.
+            if (
+                op.type not in _SHAPE_INPUTS
+                or op.inputs[_SHAPE_INPUTS[op.type]].name in self._dynamic
+            ):
+                self._dynamic.update(
+                    each.name
+                    for each in op.outputs
+                    if each.dtype.is_integer or not each.shape.is_fully_defined()
+                )
         if placed.reason is None and op.type != "Const":
             is_foreign = placed.device not in self._replicas
-            placed.is_unsupported = not placed.bodies and not is_foreign and not _can_compile(op, node, self._default)
-            if placed.is_cut or placed.is_unsupported or is_foreign or _is_noise(op) or self._crosses_devices(placed):
+            placed.is_unsupported = (
+                not placed.bodies and not is_foreign and not _can_compile(op, node, self._default)
+            )
+            if (
+                placed.is_cut
+                or placed.is_unsupported
+                or is_foreign
+                or _is_noise(op)
+                or self._crosses_devices(placed)
+            ):
                 placed.reason = Outside.HOST
         return placed
 
     def _device_of(self, op: tf.Operation) -> str | None:
         if op.type == "Const":
             return None
-        variables = [self._variables.get(tensor.name) for tensor in op.inputs if tensor.dtype == tf.resource]
-        sources = [self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations]
+        variables = [
+            self._variables.get(tensor.name) for tensor in op.inputs if tensor.dtype == tf.resource
+        ]
+        sources = [
+            self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations
+        ]
         followed = [source.device for source in sources if source.device in self._replicas]
-        own = [short_name(op.device)] if op.type in _FUNCTION_ATTRIBUTES else []  # it may use the variables of several devices
-        return next(filter(None, [*own, *variables, short_name(op.device), *followed]), self._default)
+        # It may use the variables of several devices.
+        own = [short_name(op.device)] if op.type in _FUNCTION_ATTRIBUTES else []
+        return next(
+            filter(None, [*own, *variables, short_name(op.device), *followed]), self._default
+        )
 
     def _place_bodies(self, placed: Placed) -> dict[str, "PlacedGraph"]:
         op, bodies = placed.op, {}
         for name in _functions_of(op):
             graph = op.graph._get_function(name).graph
             arguments = op.inputs[len(op.inputs) - len(graph.inputs) :]
-            inputs = [Input(self._variables.get(tensor.name), tensor.name in self._dynamic) for tensor in arguments]
-            bodies[name] = PlacedGraph(graph, inputs, self._replicas, placed.device or self._default)
+            inputs = [
+                Input(self._variables.get(tensor.name), tensor.name in self._dynamic)
+                for tensor in arguments
+            ]
+            bodies[name] = PlacedGraph(
+                graph, inputs, self._replicas, placed.device or self._default
+            )
         return bodies
 
     def _crosses_devices(self, placed: Placed) -> bool:
-        """Whether it takes an array from another device, as the sum of the replicas' gradients does.
+        """Whether it takes an array from another device, as the sum of the replicas' gradients
+        does.
 
         In a segment it would make the work of its own device before it wait for the other device.
         """
-        sources = [self.operations.get(tensor.op) for tensor in placed.op.inputs if tensor.shape.rank != 0]
-        return any(source.reason is None and source.device not in (None, placed.device) for source in sources if source)
+        sources = [
+            self.operations.get(tensor.op) for tensor in placed.op.inputs if tensor.shape.rank != 0
+        ]
+        return any(
+            source.reason is None and source.device not in (None, placed.device)
+            for source in sources
+            if source
+        )
 
 
 def _is_noise(op: tf.Operation) -> bool:
-    """Whether it draws random numbers in a fixed shape. XLA ignores seeds, so noise on weights would differ between replicas."""
+    """Whether it draws random numbers in a fixed shape.
+
+    XLA ignores seeds, so noise on weights would differ between replicas.
+    """
     is_random = op.op_def.is_stateful and ("Random" in op.type or "TruncatedNormal" in op.type)
     return is_random and all(tensor.op.type == "Const" for tensor in op.inputs)
 
@@ -136,12 +208,15 @@ def short_name(device: str) -> str | None:
 
 
 def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> list[tf.Operation]:
-    """The operations that `roots` need, by default the results and side effects, in topological order.
+    """The operations that `roots` need, by default the results and side effects, in topological
+    order.
 
     The order of creation will not do: inputs can be replaced later.
     """
     seen, order = {tensor.op for tensor in graph.inputs}, []
-    roots = roots or sorted({*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: op._id)
+    roots = roots or sorted(
+        {*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: op._id
+    )
     stack = [(op, False) for op in reversed(roots)]
     while stack:
         op, is_ready = stack.pop()
@@ -149,20 +224,26 @@ def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> li
             order.append(op)
         elif op not in seen:
             seen.add(op)
-            sources = [*(tensor.op for tensor in op.inputs), *sorted(op.control_inputs, key=lambda each: each._id)]
+            sources = [
+                *(tensor.op for tensor in op.inputs),
+                *sorted(op.control_inputs, key=lambda each: each._id),
+            ]
             stack += [(op, True), *((source, False) for source in reversed(sources))]
     return order
 
 
 def _functions_of(op: tf.Operation) -> list[str]:
     values = [op.get_attr(name) for name in _FUNCTION_ATTRIBUTES.get(op.type, ())]
-    return [each.name for value in values for each in (value if isinstance(value, list) else [value])]
+    return [
+        each.name for value in values for each in (value if isinstance(value, list) else [value])
+    ]
 
 
 def _can_compile(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
     if op.type == "Assert":  # takes strings, and is dropped as in one process
         return True
-    if op.type == "EmptyTensorList" and tf.get_static_value(op.inputs[1]) == -1:  # of a loop without `maximum_iterations`
+    # Of a loop without `maximum_iterations`.
+    if op.type == "EmptyTensorList" and tf.get_static_value(op.inputs[1]) == -1:
         return False
     if any(tensor.dtype == tf.string for tensor in (*op.inputs, *op.outputs)):
         return False
@@ -180,8 +261,18 @@ def _can_compile(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> b
 def _kernels(op_type: str, device_type: str) -> list[list[tuple[str, set[int]]]]:
     """For each of XLA's kernels of an operation, the dtypes that it allows for each attribute."""
     _register_kernels()
-    found = [each for each in kernels.get_registered_kernels_for_op(op_type).kernel if each.device_type == f"XLA_{device_type}_JIT"]
-    return [[(constraint.name, set(constraint.allowed_values.list.type)) for constraint in each.constraint] for each in found]
+    found = [
+        each
+        for each in kernels.get_registered_kernels_for_op(op_type).kernel
+        if each.device_type == f"XLA_{device_type}_JIT"
+    ]
+    return [
+        [
+            (constraint.name, set(constraint.allowed_values.list.type))
+            for constraint in each.constraint
+        ]
+        for each in found
+    ]
 
 
 @functools.cache

@@ -15,19 +15,37 @@ _MIN_OPERATIONS = 12
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 _MUST_COMPILE = "_XlaMustCompile"
 SEGMENT, LEADING_SEGMENT = "tfdist_segment", "tfdist_segment_leading"
-"""How the names of compiled functions begin. If a leading one fails to compile, the step has changed nothing yet."""
+"""How the names of compiled functions begin.
+
+If a leading one fails to compile, the step has changed nothing yet.
+"""
 Segment = list[Placed]
 
 
-def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: bool = True, leads: bool = True) -> FunctionDef:
-    """A function that computes what a graph does, by compiled segments; it and those that it calls are added to `functions`."""
+def rewrite(
+    graph: PlacedGraph,
+    functions: dict[str, FunctionDef],
+    *,
+    compiles: bool = True,
+    leads: bool = True,
+) -> FunctionDef:
+    """A function that computes what a graph does, by compiled segments.
+
+    It and those that it calls are added to `functions`.
+    """
     segments = _find_segments(graph) if compiles else []
     inside = {placed.op for segment in segments for placed in segment}
-    rest = [placed for placed in graph.operations.values() if placed.op not in inside and placed.op.type != "Const"]
+    rest = [
+        placed
+        for placed in graph.operations.values()
+        if placed.op not in inside and placed.op.type != "Const"
+    ]
     late = _after_segments(graph, segments) if leads else set(graph.operations)
     for placed in rest:
         if placed.is_cut or (placed.bodies and _MUST_COMPILE not in placed.node.attr):
-            _rewrite_bodies(placed, functions, compiles=compiles and placed.is_cut, leads=placed.op not in late)
+            _rewrite_bodies(
+                placed, functions, compiles=compiles and placed.is_cut, leads=placed.op not in late
+            )
     outputs, effects = graph.graph.outputs, set(graph.graph.control_outputs)
     outer = _Function(graph, graph.graph.inputs, rest)
     used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
@@ -35,12 +53,19 @@ def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: 
     calls = []
     for number, segment in enumerate(segments):
         own = {placed.op for placed in segment}
-        inputs, results = _inputs_of(segment), _unique(tensor for tensor in used if tensor.op in own)
+        inputs, results = (
+            _inputs_of(segment),
+            _unique(tensor for tensor in used if tensor.op in own),
+        )
         kind = LEADING_SEGMENT if own.isdisjoint(late) else SEGMENT
-        function = _Function(graph, inputs, segment).build(results, [op for op in effects if op in own], functions, kind)
+        function = _Function(graph, inputs, segment).build(
+            results, [op for op in effects if op in own], functions, kind
+        )
         name = f"segment_{number}"
         outer.names.update(dict.fromkeys(own, name))
-        outer.tensors.update((tensor.name, f"{name}:output:{index}") for index, tensor in enumerate(results))
+        outer.tensors.update(
+            (tensor.name, f"{name}:output:{index}") for index, tensor in enumerate(results)
+        )
         calls.append((name, function, inputs, segment))
     for call in calls:
         outer.add_call(*call)
@@ -48,13 +73,21 @@ def rewrite(graph: PlacedGraph, functions: dict[str, FunctionDef], *, compiles: 
 
 
 def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Operation]:
-    """The operations that wait for a segment other than their own, or for a call that has segments."""
-    owner: dict[tf.Operation, object] = {op: op for op, placed in graph.operations.items() if placed.is_cut}
-    owner.update((placed.op, number) for number, segment in enumerate(segments) for placed in segment)
+    """The operations that wait for a segment other than their own, or for a call that has
+    segments.
+    """
+    owner: dict[tf.Operation, object] = {
+        op: op for op, placed in graph.operations.items() if placed.is_cut
+    }
+    owner.update(
+        (placed.op, number) for number, segment in enumerate(segments) for placed in segment
+    )
     late: set[tf.Operation] = set()
     for op in graph.operations:
         sources = [*(tensor.op for tensor in op.inputs), *op.control_inputs]
-        if any(each in late or (each in owner and owner[each] != owner.get(op)) for each in sources):
+        if any(
+            each in late or (each in owner and owner[each] != owner.get(op)) for each in sources
+        ):
             late.add(op)
     return late
 
@@ -63,22 +96,36 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
     operations = [placed for placed in graph.operations.values() if placed.op.type != "Const"]
     index = {placed.op: number for number, placed in enumerate(operations)}
     needs = [
-        [index[op] for op in (*(t.op for t in placed.op.inputs), *_controls(placed.op)) if op in index] for placed in operations
+        [
+            index[op]
+            for op in (*(t.op for t in placed.op.inputs), *_controls(placed.op))
+            if op in index
+        ]
+        for placed in operations
     ]
     outside = {placed for placed in operations if placed.reason is not None}
 
     def plan() -> list[Segment]:
         nodes = [
-            Node(needed, None if placed in outside else placed.device) for placed, needed in zip(operations, needs, strict=True)
+            Node(needed, None if placed in outside else placed.device)
+            for placed, needed in zip(operations, needs, strict=True)
         ]
         return [[operations[number] for number in segment] for segment in plan_segments(nodes)]
 
     def torn_lists(segments: list[Segment]) -> list[Placed]:
         """XLA cannot pass on a list of tensors, such as the activations of a loop."""
-        crossing = [*graph.graph.outputs, *(tensor for placed in outside for tensor in placed.op.inputs)]
+        crossing = [
+            *graph.graph.outputs,
+            *(tensor for placed in outside for tensor in placed.op.inputs),
+        ]
         crossing += [tensor for segment in segments for tensor in _inputs_of(segment)]
         names = {tensor.name for tensor in crossing if tensor.dtype == tf.variant}
-        return [each for segment in segments for each in segment if names & {t.name for t in (*each.op.inputs, *each.op.outputs)}]
+        return [
+            each
+            for segment in segments
+            for each in segment
+            if names & {t.name for t in (*each.op.inputs, *each.op.outputs)}
+        ]
 
     segments = plan()
     if torn_lists(segments):  # it is better to give up the overlap than to leave a loop uncompiled
@@ -93,30 +140,44 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
 
 
 def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:
-    """XLA would copy a weight that a later segment needs too; TensorFlow reads it without a copy."""
+    """XLA would copy a weight that a later segment needs too; TensorFlow reads it without a
+    copy.
+    """
     own = {placed.op for placed in segment}
 
     def is_shared_read(op: tf.Operation) -> bool:
-        return op.type == "ReadVariableOp" and op in shared and own.isdisjoint([op.inputs[0].op, *_controls(op)])
+        return (
+            op.type == "ReadVariableOp"
+            and op in shared
+            and own.isdisjoint([op.inputs[0].op, *_controls(op)])
+        )
 
     return [placed for placed in segment if not is_shared_read(placed.op)]
 
 
 def _is_worth_compiling(segment: Segment) -> bool:
     work = [placed for placed in segment if placed.op.type not in _FREE]
-    has_matrices = any(each.shape.rank not in (0, 1) for placed in work for each in placed.op.outputs)
+    has_matrices = any(
+        each.shape.rank not in (0, 1) for placed in work for each in placed.op.outputs
+    )
     return len(work) >= _MIN_OPERATIONS or has_matrices or any(placed.bodies for placed in work)
 
 
-def _rewrite_bodies(placed: Placed, functions: dict[str, FunctionDef], *, compiles: bool, leads: bool) -> None:
+def _rewrite_bodies(
+    placed: Placed, functions: dict[str, FunctionDef], *, compiles: bool, leads: bool
+) -> None:
     leads = leads and "Call" in placed.op.type  # a loop may have run before
-    names = {name: rewrite(body, functions, compiles=compiles, leads=leads).signature.name for name, body in placed.bodies.items()}
+    names = {
+        name: rewrite(body, functions, compiles=compiles, leads=leads).signature.name
+        for name, body in placed.bodies.items()
+    }
     for value in placed.node.attr.values():
         for function in [value.func] if value.HasField("func") else value.list.func:
             function.name = names[function.name]
     placed.node.attr.pop(_MUST_COMPILE, None)
     if "Call" not in placed.op.type:
-        placed.node.attr["_lower_using_switch_merge"].b = True  # as outside of XLA's context: else it runs on one device
+        # As outside of XLA's context: else it runs on one device.
+        placed.node.attr["_lower_using_switch_merge"].b = True
 
 
 def _unique(tensors: Iterable[tf.Tensor]) -> list[tf.Tensor]:
@@ -125,48 +186,78 @@ def _unique(tensors: Iterable[tf.Tensor]) -> list[tf.Tensor]:
 
 def _inputs_of(segment: Segment) -> list[tf.Tensor]:
     own = {placed.op for placed in segment}
-    return _unique(t for placed in segment for t in placed.op.inputs if t.op not in own and t.op.type != "Const")
+    return _unique(
+        t
+        for placed in segment
+        for t in placed.op.inputs
+        if t.op not in own and t.op.type != "Const"
+    )
 
 
 def _controls(op: tf.Operation) -> list[tf.Operation]:
-    """What an operation waits for. Each function gets its own copy of a constant, so consumers wait for what that did."""
-    constants = [each for each in (*(tensor.op for tensor in op.inputs), *op.control_inputs) if each.type == "Const"]
-    return [each for each in op.control_inputs if each.type != "Const"] + [each for const in constants for each in _controls(const)]
+    """What an operation waits for.
+
+    Each function gets its own copy of a constant, so consumers wait for what that did.
+    """
+    constants = [
+        each
+        for each in (*(tensor.op for tensor in op.inputs), *op.control_inputs)
+        if each.type == "Const"
+    ]
+    return [each for each in op.control_inputs if each.type != "Const"] + [
+        each for const in constants for each in _controls(const)
+    ]
 
 
 class _Function:
     """Builds a function of some operations of a graph.
 
-    Nodes are numbered, and the function is named by its content: what a retraced step has not changed is not compiled again.
+    Nodes are numbered, and the function is named by its content: what a retraced step has not
+    changed is not compiled again.
 
     Attributes:
         names: The node that runs each operation.
         tensors: How nodes refer to each tensor, by its name in the graph.
     """
 
-    def __init__(self, graph: PlacedGraph, inputs: Sequence[tf.Tensor], operations: Sequence[Placed]) -> None:
+    def __init__(
+        self, graph: PlacedGraph, inputs: Sequence[tf.Tensor], operations: Sequence[Placed]
+    ) -> None:
         self._graph, self._definition = graph, FunctionDef()
         self._operations: list[Placed] = []
         self.names: dict[tf.Operation, str] = {}
         self.tensors: dict[str, str] = {}
         for index, tensor in enumerate(inputs):  # no underscore, which the name of every node has
-            self._definition.signature.input_arg.add(name=f"input{index}", type=tensor.dtype.as_datatype_enum)
+            self._definition.signature.input_arg.add(
+                name=f"input{index}", type=tensor.dtype.as_datatype_enum
+            )
             self.tensors[tensor.name] = f"input{index}"
         for placed in operations:
             self._declare(placed)
 
     def _declare(self, placed: Placed) -> None:
         last, number = placed.op.name.rpartition("/")[2], len(self._operations)
-        # Horovod matches by the last part of a name, and the ranks' graphs may differ in their number of operations.
-        name = f"message_{number}/{last}" if placed.op.type.startswith("Horovod") else f"{last.rstrip('_0123456789')}_{number}"
+        # Horovod matches by the last part of a name, and the ranks' graphs may differ in their
+        # number of operations.
+        name = (
+            f"message_{number}/{last}"
+            if placed.op.type.startswith("Horovod")
+            else f"{last.rstrip('_0123456789')}_{number}"
+        )
         self.names[placed.op] = name
         self._operations.append(placed)
         references = []
         for output in placed.op.op_def.output_arg:
             count = placed.node.attr[output.number_attr].i if output.number_attr else 1
-            count = len(placed.node.attr[output.type_list_attr].list.type) if output.type_list_attr else count
+            count = (
+                len(placed.node.attr[output.type_list_attr].list.type)
+                if output.type_list_attr
+                else count
+            )
             references += [f"{name}:{output.name}:{index}" for index in range(count)]
-        self.tensors.update(zip((tensor.name for tensor in placed.op.outputs), references, strict=True))
+        self.tensors.update(
+            zip((tensor.name for tensor in placed.op.outputs), references, strict=True)
+        )
 
     def _refer_to(self, tensor: tf.Tensor) -> str:
         if tensor.name not in self.tensors:
@@ -176,11 +267,17 @@ class _Function:
     def _wait_for(self, operations: Iterable[tf.Operation]) -> list[str]:
         return sorted({f"^{self.names[op]}" for op in operations if op in self.names})
 
-    def add_call(self, name: str, function: FunctionDef, inputs: Sequence[tf.Tensor], segment: Segment) -> None:
+    def add_call(
+        self, name: str, function: FunctionDef, inputs: Sequence[tf.Tensor], segment: Segment
+    ) -> None:
         """Adds a node that calls a compiled segment."""
-        node = self._definition.node_def.add(name=name, op="StatefulPartitionedCall", device=f"/device:{segment[0].device}")
+        node = self._definition.node_def.add(
+            name=name, op="StatefulPartitionedCall", device=f"/device:{segment[0].device}"
+        )
         controls = self._wait_for(op for placed in segment for op in _controls(placed.op))
-        node.input.extend([*map(self._refer_to, inputs), *(each for each in controls if each != f"^{name}")])
+        node.input.extend(
+            [*map(self._refer_to, inputs), *(each for each in controls if each != f"^{name}")]
+        )
         node.attr["f"].func.name, node.attr[_MUST_COMPILE].b = function.signature.name, True
         node.attr["Tin"].list.type.extend(each.type for each in function.signature.input_arg)
         node.attr["Tout"].list.type.extend(each.type for each in function.signature.output_arg)
@@ -188,10 +285,18 @@ class _Function:
             node.attr[each].s = b""
 
     def build(
-        self, outputs: Sequence[tf.Tensor], effects: Iterable[tf.Operation], functions: dict[str, FunctionDef], kind: str
+        self,
+        outputs: Sequence[tf.Tensor],
+        effects: Iterable[tf.Operation],
+        functions: dict[str, FunctionDef],
+        kind: str,
     ) -> FunctionDef:
         """Finishes the function, and adds it to `functions`."""
-        definition, signature, compiles = self._definition, self._definition.signature, kind.startswith(SEGMENT)
+        definition, signature, compiles = (
+            self._definition,
+            self._definition.signature,
+            kind.startswith(SEGMENT),
+        )
         for index, tensor in enumerate(outputs):
             signature.output_arg.add(name=f"output_{index}", type=tensor.dtype.as_datatype_enum)
             definition.ret[f"output_{index}"] = self._refer_to(tensor)
@@ -201,10 +306,21 @@ class _Function:
             node.name, node.device = self.names[placed.op], "" if compiles else node.device
             controls = [] if node.op == "Const" else self._wait_for(_controls(placed.op))
             node.input[:] = [*map(self._refer_to, placed.op.inputs), *controls]
-            for name in ("_class", "_gradient_op_type"):  # refer to other nodes, or differ between traces
+            # Refer to other nodes, or differ between traces.
+            for name in ("_class", "_gradient_op_type"):
                 node.attr.pop(name, None)
-        waited_for = {op for placed in self._graph.operations.values() for op in placed.op.control_inputs} if compiles else set()
-        for name in sorted({self.names[op] for op in (*effects, *waited_for) if op in self.names and op.type != "Const"}):
+        waited_for = (
+            {op for placed in self._graph.operations.values() for op in placed.op.control_inputs}
+            if compiles
+            else set()
+        )
+        for name in sorted(
+            {
+                self.names[op]
+                for op in (*effects, *waited_for)
+                if op in self.names and op.type != "Const"
+            }
+        ):
             signature.control_output.append(f"effect_{len(signature.control_output)}")
             definition.control_ret[signature.control_output[-1]] = name
         signature.is_stateful = True

@@ -21,7 +21,11 @@ FIT_ROWS = {
     "Throughput vs. Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
     "Throughput vs. Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
     "Step time vs. the hand-written loop": (ONE, "tfdist-mpi", "by-hand"),
-    "Step time vs. the hand-written loop, both without XLA": (ONE, "tfdist-mpi-graph", "by-hand-graph"),
+    "Step time vs. the hand-written loop, both without XLA": (
+        ONE,
+        "tfdist-mpi-graph",
+        "by-hand-graph",
+    ),
     "Step time of a custom `train_step` vs. Keras's own": (ONE, "tfdist-mpi-custom", "tfdist-mpi"),
     "Step time with XLA vs. without, 1 Gbit/s": (SLOW, "tfdist-mpi", "tfdist-mpi-graph"),
 }
@@ -42,13 +46,24 @@ def milliseconds(ms: float, below_100: str) -> str:
 
 def fit(results: dict) -> Rows:
     yield ["", *MODELS.values()]
-    found = {layout: [models[name] for name in MODELS] for layout, models in results["found"].items()}
+    found = {
+        layout: [models[name] for name in MODELS] for layout, models in results["found"].items()
+    }
     for title, (layout, above, below) in FIT_ROWS.items():
-        rounds = [zip(sides[above]["epochs_s"], sides[below]["epochs_s"], strict=True) for sides in found[layout]]
+        rounds = [
+            zip(sides[above]["epochs_s"], sides[below]["epochs_s"], strict=True)
+            for sides in found[layout]
+        ]
         yield [title, *(with_range([one / other for one, other in pairs]) for pairs in rounds)]
     for title, suffix in (("with XLA", ""), ("without XLA", "-graph")):
-        ratios = [sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"] for sides in found[ONE]]
-        yield [f"Time to the first step vs. one process, {title} (one run)", *(f"{ratio:.2f}" for ratio in ratios)]
+        ratios = [
+            sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"]
+            for sides in found[ONE]
+        ]
+        yield [
+            f"Time to the first step vs. one process, {title} (one run)",
+            *(f"{ratio:.2f}" for ratio in ratios),
+        ]
 
 
 def step_profile(results: dict) -> Rows:
@@ -58,7 +73,9 @@ def step_profile(results: dict) -> Rows:
         "XLA's kernels": lambda ms: ms["tf_numa_Eigen"]["all"],
         "All-reduce": lambda ms: ms["tf_Compute"]["tfdist.reduce.:PyFunc"],
         "Barrier": lambda ms: ms["tf_Compute"]["tfdist_barrier:PyFunc"],
-        "Input threads": lambda ms: sum(ms[thread]["all"] for thread in ms if thread.startswith("tf_data")),
+        "Input threads": lambda ms: sum(
+            ms[thread]["all"] for thread in ms if thread.startswith("tf_data")
+        ),
     }.items():
         yield [title, *(milliseconds(read(results["found"][name]), ".1f") for name in MODELS)]
 
@@ -104,11 +121,21 @@ def checkpoint(results: dict) -> Rows:
 
 def memory(results: dict) -> Rows:
     yield ["", "Ranks", "Building", "Training", "Saving in `fit`", "Saving after `fit`"]
-    for mode, ranks in (("replicated", 4), ("shard_optimizer", 4), *(("shard_weights", ranks) for ranks in (2, 4, 8))):
+    for mode, ranks in (
+        ("replicated", 4),
+        ("shard_optimizer", 4),
+        *(("shard_weights", ranks) for ranks in (2, 4, 8)),
+    ):
         peaks = results["cases"][f"train, 24 x 2048, adam, {mode}, {ranks} ranks"]["peak_mb"]
         mb = {phase: f"{max(values):,}" for phase, values in peaks.items()}
         saving = [mb["saving in fit"], mb["after fit"]] if "saving in fit" in mb else ["", ""]
-        yield ["Replicated" if mode == "replicated" else f"`{mode}`", str(ranks), mb["building"], mb["training"], *saving]
+        yield [
+            "Replicated" if mode == "replicated" else f"`{mode}`",
+            str(ranks),
+            mb["building"],
+            mb["training"],
+            *saving,
+        ]
 
 
 def sharded_steps(results: dict) -> Rows:
@@ -117,23 +144,39 @@ def sharded_steps(results: dict) -> Rows:
     for case, title, baseline, cell in (
         ("gpt2", f"distilgpt2, Adam, 2 {times} 64 tokens", "replicated", "{s:.2f} s"),
         ("pytorch", "Its shapes in PyTorch, over Gloo", "DDP", "{s:.2f} s (DDP)"),
-        ("table", f"2M {times} 64 table, SGD, 1,024 {times} 16 indices", "replicated", "{ms:.0f} ms"),
+        (
+            "table",
+            f"2M {times} 64 table, SGD, 1,024 {times} 16 indices",
+            "replicated",
+            "{ms:.0f} ms",
+        ),
     ):
         sides = results["cases"][case]
         ms = sides.pop(baseline)["step_ms"]
         labels = [title, cell.format(ms=ms, s=ms / 1000)]
         for name, side in sides.items():
-            yield [*labels, name if case == "pytorch" else f"`{name}`", with_range([side["ratio"], *side["range"]])]
+            yield [
+                *labels,
+                name if case == "pytorch" else f"`{name}`",
+                with_range([side["ratio"], *side["range"]]),
+            ]
             labels = ["", ""]
 
 
 def dgc(results: dict) -> Rows:
     def cell(cases: dict, name: str) -> str:
         found = [run["accuracy"][-1] for run in cases[name].values()]
-        return f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})" if len(found) > 1 else f"{found[0]:.2f} (1)"
+        return (
+            f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})"
+            if len(found) > 1
+            else f"{found[0]:.2f} (1)"
+        )
 
     yield ["", "Characters", "Text"]
-    tasks, sides = [results["runs"].get(task, {}) for task in ("images", "text")], {"sgd": "Dense momentum SGD", "flushed": "DGC"}
+    tasks, sides = (
+        [results["runs"].get(task, {}) for task in ("images", "text")],
+        {"sgd": "Dense momentum SGD", "flushed": "DGC"},
+    )
     settings = {
         "": "",
         "-4": ", 4 ranks",
@@ -143,7 +186,11 @@ def dgc(results: dict) -> Rows:
         "-rate-0.4": ", rate 0.4",
     }
     for name, title in {
-        **{side + suffix: method + setting for suffix, setting in settings.items() for side, method in sides.items()},
+        **{
+            side + suffix: method + setting
+            for suffix, setting in settings.items()
+            for side, method in sides.items()
+        },
         "lars": "Dense LARS",
         "recipe-3": "Five methods, 3 ranks",
         "recipe-6": "Five methods, 6 ranks",
@@ -154,9 +201,24 @@ def dgc(results: dict) -> Rows:
 
 def time_to_accuracy() -> Rows:
     def seconds(run: dict, goal: float) -> float | None:
-        return next((s for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True) if accuracy >= goal), None)
+        return next(
+            (
+                s
+                for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True)
+                if accuracy >= goal
+            ),
+            None,
+        )
 
-    yield ["Width, first batch, precision", "Sparsity", "Ranks", "Seed", "Dense LARS, seed 0", "Five methods", "Speedup"]
+    yield [
+        "Width, first batch, precision",
+        "Sparsity",
+        "Ranks",
+        "Seed",
+        "Dense LARS, seed 0",
+        "Five methods",
+        "Speedup",
+    ]
     cases, wide = stored("dgc")["runs"]["text"], "1,024, 128, bfloat16"
     for names, labels in {
         ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
@@ -168,7 +230,10 @@ def time_to_accuracy() -> Rows:
         for seed, own in sparse.items():
             runs = dense["0"], own
             times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
-            cells = (f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)" for s, run in zip(times_s, runs, strict=True))
+            cells = (
+                f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)"
+                for s, run in zip(times_s, runs, strict=True)
+            )
             yield [*labels, seed, *cells, f"{times_s[0] / times_s[1]:.2f}x" if all(times_s) else ""]
 
 
@@ -181,11 +246,19 @@ def pipeline(results: dict) -> Rows:
 def pipeline_depth(results: dict) -> Rows:
     yield ["", "Synchronous", "spectrain"]
     for task, title in (("images", "Characters"), ("text", "Text")):
-        sides = [[run[side] for run in results["results"][task].values()] for side in ("synchronous", "spectrain")]
+        sides = [
+            [run[side] for run in results["results"][task].values()]
+            for side in ("synchronous", "spectrain")
+        ]
         yield [f"{title}, 8 stages", *(f"{mean(found):.2f}±{pstdev(found):.2f}" for found in sides)]
     for name, case in results["results"]["speed"].items():
-        rates, where = case["samples_per_s"], "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
-        ratios = [ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)]
+        rates, where = (
+            case["samples_per_s"],
+            "simulated devices" if name == "simulated" else f"stages of width {case['width']}",
+        )
+        ratios = [
+            ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)
+        ]
         yield [f"Throughput vs. GPipe, {case['stages']} {where}", "", with_range(ratios)]
 
 
@@ -208,9 +281,14 @@ def environments() -> Rows:
     groups: dict[tuple[str, ...], list[str]] = {}
     for name in sorted(path.stem for path in RESULTS.glob("*.json")):
         results = stored(name)
-        versions = {package.removesuffix("-cpu"): version for package, version in results["versions"].items()}
+        versions = {
+            package.removesuffix("-cpu"): version
+            for package, version in results["versions"].items()
+        }
         cpus = "; ".join(dict.fromkeys(results.get("cpus", {}).values())).replace("(R)", "")
-        groups.setdefault((*(versions[key] for key in ("tfdist", "python", "tensorflow", "keras")), cpus), []).append(f"`{name}`")
+        groups.setdefault(
+            (*(versions[key] for key in ("tfdist", "python", "tensorflow", "keras")), cpus), []
+        ).append(f"`{name}`")
     *others, usual = sorted(groups, key=lambda cells: len(groups[cells]))
     for cells in others:
         yield [", ".join(groups[cells]), *cells]

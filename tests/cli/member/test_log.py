@@ -51,9 +51,14 @@ def wait_for(condition):
 @pytest.mark.filterwarnings("ignore:unclosed file.*journal.meta:ResourceWarning")  # by PySyncObj
 def test_a_journal_of_1_0_0_opens_and_reaches_new_members(start, tmp_path):
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]
-    with zipfile.ZipFile(pathlib.Path(__file__).with_name("journal-1.0.0.zip")) as archive:  # has each kind of change
+    # Has each kind of change.
+    with zipfile.ZipFile(pathlib.Path(__file__).with_name("journal-1.0.0.zip")) as archive:
         archive.extractall(tmp_path / "old")
-    logs = [start(peers[0], peers, "old"), start(peers[1], peers, "new"), start("no vote", peers, "observer")]
+    logs = [
+        start(peers[0], peers, "old"),
+        start(peers[1], peers, "new"),
+        start("no vote", peers, "observer"),
+    ]
     wait_for(lambda: all(log.has_majority and log.roster.ended == 2 for log in logs))
     for log in logs:
         assert (log.roster.addresses, log.roster._owners) == (["a:1", "b:1"], {"b:1": "b"})
@@ -73,7 +78,10 @@ def test_a_member_unpickles_nothing_even_from_who_has_the_key(start, tmp_path):
     address, data = f"127.0.0.1:{free_ports(1)[0]}", pickle.dumps(Harmless(), 0)
     log, client = start(address, [address], "member"), MemberTransport("", [], "secret")
     wait_for(lambda: log.has_majority)
-    with socket.create_connection(split_address(address), 10) as plain, contextlib.suppress(ConnectionResetError):
+    with (
+        socket.create_connection(split_address(address), 10) as plain,
+        contextlib.suppress(ConnectionResetError),
+    ):
         token = getEncryptor("secret").encrypt(zlib.compress(data))  # as PySyncObj sends it
         plain.sendall(struct.pack("i", len(token)) + token)
         plain.recv(1)
@@ -83,7 +91,13 @@ def test_a_member_unpickles_nothing_even_from_who_has_the_key(start, tmp_path):
         {"type": "apply_command", "command": "\0" + data.decode()},
         {"type": "apply_command", "command": ["__setattr__", "run", 9]},
         {**append, "prevLogIdx": 1, "prevLogTerm": 0, "entries": [["\0" + data.decode(), 2, 9]]},
-        {**append, "prevLogIdx": 1, "prevLogTerm": 0, "transmission": "finish", "data": data.decode()},
+        {
+            **append,
+            "prevLogIdx": 1,
+            "prevLogTerm": 0,
+            "transmission": "finish",
+            "data": data.decode(),
+        },
         {**append, "serialized": [gzip.compress(data).decode("latin-1"), True, True]},
         {"type": "x" * connections.MAX_BYTES},
         {},
@@ -101,9 +115,15 @@ def test_a_member_unpickles_nothing_even_from_who_has_the_key(start, tmp_path):
 
 
 def test_a_connection_is_encrypted_and_notices_replay_and_silence(monkeypatch):
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as near:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+    ):
         with server.accept()[0] as far:
-            sender, receiver = (connections.Connection(each, b"key", b"hello", is_server=each is far) for each in (near, far))
+            sender, receiver = (
+                connections.Connection(each, b"key", b"hello", is_server=each is far)
+                for each in (near, far)
+            )
             sender.send(b"a message")
             assert b"a message" not in sender._outgoing
             near.sendall(sender._outgoing)
@@ -116,11 +136,18 @@ def test_a_connection_is_encrypted_and_notices_replay_and_silence(monkeypatch):
                 list(receiver.poll())
 
 
-VALUES = st.recursive(st.none() | st.integers() | st.just("a"), lambda inner: st.lists(inner, max_size=2), max_leaves=3)
+VALUES = st.recursive(
+    st.none() | st.integers() | st.just("a"),
+    lambda inner: st.lists(inner, max_size=2),
+    max_leaves=3,
+)
 
 
 @settings(derandomize=True, deadline=None)
-@given(st.sampled_from([name for name in vars(Roster) if "__" not in name]), st.lists(VALUES, max_size=2))
+@given(
+    st.sampled_from([name for name in vars(Roster) if "__" not in name]),
+    st.lists(VALUES, max_size=2),
+)
 def test_a_command_is_refused_or_applies(name, arguments):
     data = json.dumps({"command": [name, *arguments]}).encode()
     with contextlib.suppress(CommunicationError):

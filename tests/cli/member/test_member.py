@@ -33,8 +33,18 @@ print(strategy.size, float(model.get_weights()[0].sum()))
 
 def start(folder, peers, index, program=("tfdist",), **variables):
     environ = launch_environ(folder) | {"XDG_STATE_HOME": str(folder), KEY: "secret", **variables}
-    command = [*program, "member", "--peers", ",".join(peers), "--address", peers[index], "train.py"]
-    return subprocess.Popen(command, env=environ, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    command = [
+        *program,
+        "member",
+        "--peers",
+        ",".join(peers),
+        "--address",
+        peers[index],
+        "train.py",
+    ]
+    return subprocess.Popen(
+        command, env=environ, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    )
 
 
 def run(folder, peers, script):
@@ -50,7 +60,9 @@ def run(folder, peers, script):
 
 
 def test_a_run_restarts_until_it_finishes(tmp_path):
-    """First all fail, as by an error in the script; then too few are left; then one has more to do than the others."""
+    """First all fail, as by an error in the script; then too few are left; then one has more to do
+    than the others.
+    """
     peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
     failing = """
 import glob, os, pathlib, time
@@ -108,7 +120,10 @@ def test_members_need_a_key(tmp_path):
 def test_a_member_reports_missing_peers_and_a_port_in_use(tmp_path):
     (tmp_path / "train.py").touch()
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]
-    logs_sooner = "from tfdist.cli import main; from tfdist.cli.member import member; member._LOG_EVERY_S = 0.5; main()"
+    logs_sooner = (
+        "from tfdist.cli import main; from tfdist.cli.member import member; member._LOG_EVERY_S "
+        "= 0.5; main()"
+    )
     first = start(tmp_path, peers, 0, (sys.executable, "-c", logs_sooner))
     try:
         assert f"Reachable: {peers[0]} of {peers[0]}, {peers[1]}" in first.stderr.readline()

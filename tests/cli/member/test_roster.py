@@ -15,7 +15,11 @@ def after(*changes):
 
 def test_a_run_starts_with_the_offered_workers_and_later_ones_join():
     roster = after(
-        ("offer", "b", "b:2"), ("offer", "a", "a:1"), ("begin", 1, ["a", "b"]), ("begin", 1, ["b"]), ("offer", "c", "c:3")
+        ("offer", "b", "b:2"),
+        ("offer", "a", "a:1"),
+        ("begin", 1, ["a", "b"]),
+        ("begin", 1, ["b"]),
+        ("offer", "c", "c:3"),
     )
     assert roster.addresses == ["a:1", "b:2", "c:3"]
     assert roster.founders == 2
@@ -29,7 +33,9 @@ def test_a_member_that_missed_the_start_must_offer_again():
 
 
 def test_a_replacement_worker_gets_a_new_index():
-    roster = after(("offer", "a", "a:1"), ("begin", 1, ["a"]), ("leave", "a"), ("offer", "a", "a:5"))
+    roster = after(
+        ("offer", "a", "a:1"), ("begin", 1, ["a"]), ("leave", "a"), ("offer", "a", "a:5")
+    )
     assert [roster.index_of(address) for address in ("a:1", "a:5")] == [0, 1]
 
 
@@ -43,7 +49,12 @@ def test_a_run_is_over_when_no_reachable_member_has_a_worker():
 
 def test_renew_is_idempotent():
     roster = after(
-        ("offer", "a", "a:1"), ("begin", 1, ["a"]), ("renew", 1), ("offer", "a", "a:2"), ("renew", 1), ("begin", 1, ["a"])
+        ("offer", "a", "a:1"),
+        ("begin", 1, ["a"]),
+        ("renew", 1),
+        ("offer", "a", "a:2"),
+        ("renew", 1),
+        ("begin", 1, ["a"]),
     )
     assert (roster.run, roster.founders, roster.offered) == (2, 0, {"a": "a:2"})
 

@@ -1,4 +1,6 @@
-"""A complete backend in one file: it builds its collectives on the all-gather of the TCP control plane, and counts them."""
+"""A complete backend in one file: it builds its collectives on the all-gather of the TCP control
+plane, and counts them.
+"""
 
 import collections
 
@@ -16,7 +18,9 @@ class GatherBackend(Backend):
         self._control, self.size = control, control.size
 
     def all_reduce(self, tensors, name):
-        return [call_on_host(self._all_reduce_array, tensor, name, tensor.shape) for tensor in tensors]
+        return [
+            call_on_host(self._all_reduce_array, tensor, name, tensor.shape) for tensor in tensors
+        ]
 
     def all_gather(self, tensor, name):
         return call_on_host(self._all_gather_array, tensor, name, [None, *tensor.shape[1:]])

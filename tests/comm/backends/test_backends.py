@@ -16,7 +16,13 @@ from tests.harness import Layout, on_ranks
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.errors import LaunchError
 
-LAYOUTS = (Layout(1, 1), Layout(2, 1, "mpi"), Layout(3, 1, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+LAYOUTS = (
+    Layout(1, 1),
+    Layout(2, 1, "mpi"),
+    Layout(3, 1, "mpi"),
+    Layout(2, 1, "horovod"),
+    Layout(3, 1, "tensorflow"),
+)
 
 
 @on_ranks(*LAYOUTS)
@@ -39,7 +45,10 @@ def test_host_and_tensor_methods():
         return backend.all_reduce(tensors, "sum")
 
     for dtype in sorted(backend.sum_dtypes):
-        tensors = [tf.cast(tf.fill((3, 2), comm.rank + 1), dtype), tf.cast(tf.range(comm.rank, comm.rank + 5), dtype)]
+        tensors = [
+            tf.cast(tf.fill((3, 2), comm.rank + 1), dtype),
+            tf.cast(tf.range(comm.rank, comm.rank + 5), dtype),
+        ]
         for _ in range(2):
             first, second = summed(tensors)
             np.testing.assert_array_equal(first, np.full((3, 2), (ranks + 1).sum()))
@@ -47,7 +56,9 @@ def test_host_and_tensor_methods():
         eager = backend.all_reduce(tensors, "eager")
         np.testing.assert_array_equal(eager[1], second)
 
-    nan = backend.all_reduce([tf.constant([np.nan, np.inf, 1.0]) if comm.rank == 0 else tf.ones(3)], "nan")[0].numpy()
+    nan = backend.all_reduce(
+        [tf.constant([np.nan, np.inf, 1.0]) if comm.rank == 0 else tf.ones(3)], "nan"
+    )[0].numpy()
     assert np.isnan(nan[0])
     assert np.isinf(nan[1])
     assert nan[2] == comm.size
@@ -64,7 +75,9 @@ def test_host_and_tensor_methods():
     if comm.rank == comm.size - 1:
         announce_exit.start()
         time.sleep(0.3)
-    assert backend.all_reduce_small(tf.ones(2, tf.int64), "short").numpy().tolist() == [comm.size] * 2
+    assert (
+        backend.all_reduce_small(tf.ones(2, tf.int64), "short").numpy().tolist() == [comm.size] * 2
+    )
     if comm.rank < comm.size - 1:
         announce_exit.start()
     announce_exit.join()
@@ -78,7 +91,9 @@ def test_messages_beyond_the_count_limit_of_mpi_are_chunked():
 
     control._MAX_BYTES = 10
     comm, _ = create_communicator()
-    np.testing.assert_array_equal(comm.broadcast_array(np.arange(25.0) + comm.rank, root=1), np.arange(25.0) + 1)
+    np.testing.assert_array_equal(
+        comm.broadcast_array(np.arange(25.0) + comm.rank, root=1), np.arange(25.0) + 1
+    )
     rows = comm.all_gather_array(np.full((comm.rank, 7), comm.rank))
     np.testing.assert_array_equal(rows[:, 6], [1, 2, 2])
     MPI.Query_thread = lambda: MPI.THREAD_SERIALIZED
@@ -118,7 +133,8 @@ def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeyp
 
 
 @pytest.mark.parametrize(
-    ("mine", "cores", "lost"), [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)]
+    ("mine", "cores", "lost"),
+    [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)],
 )
 def test_a_process_bound_to_one_core_is_detected(monkeypatch, mine, cores, lost):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: mine)
@@ -144,6 +160,8 @@ def test_the_control_plane_falls_back_to_horovod_without_tcp():
             assert comm.all_reduce_array(np.array([comm.rank, 1])).tolist() == [1, 2]
             assert comm.all_gather_array(np.array([comm.rank])).tolist() == [0, 1]
             assert (comm._tcp is None) is is_blocked
-            total = tf.function(lambda: backend.all_reduce_small(tf.fill([3], 1.0 + comm.rank), "short"))()
+            total = tf.function(
+                lambda: backend.all_reduce_small(tf.fill([3], 1.0 + comm.rank), "short")
+            )()
             assert total.numpy().tolist() == [3, 3, 3]
     control._connect.cache_clear()

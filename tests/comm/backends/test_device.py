@@ -40,11 +40,15 @@ def test_each_collective():
         rows = [np.arange(3 * count).reshape(count, 3) + count for count in (0, 17, 2)]
         traced = tf.function(group.all_gather, [tf.TensorSpec([None, 3], dtype)], autograph=False)
         for gather in (group.all_gather, traced):
-            np.testing.assert_array_equal(tf.cast(gather(tf.cast(rows[rank], dtype)), tf.int32), np.concatenate(rows))
+            np.testing.assert_array_equal(
+                tf.cast(gather(tf.cast(rows[rank], dtype)), tf.int32), np.concatenate(rows)
+            )
     assert group.all_gather(tf.zeros([rank, 0])).shape == (3, 0)
     # One rank knows the length when it traces, and the others do not.
     spec = tf.TensorSpec([None if rank else 4])
-    total = tf.function(lambda value: group.all_reduce([[value]])[0], [spec], autograph=False)(tf.fill([4], rank + 1.0))
+    total = tf.function(lambda value: group.all_reduce([[value]])[0], [spec], autograph=False)(
+        tf.fill([4], rank + 1.0)
+    )
     assert total.numpy().tolist() == [6] * 4
 
     # TensorFlow's order of the members differs from the group's, as it does from 11 processes on.
@@ -52,12 +56,16 @@ def test_each_collective():
     if rank != 1:
         assert pair.reduce_scatter(values, "a").numpy().tolist() == [[2, 4], [6, 8]][pair.rank]
         assert pair.all_gather(values[:1], "b").numpy().tolist() == [2, 0]
-        received = pair.all_to_all(tf.cast(tf.fill([2, 4], rank) + tf.constant([[0], [10]]), tf.uint8), "c")
+        received = pair.all_to_all(
+            tf.cast(tf.fill([2, 4], rank) + tf.constant([[0], [10]]), tf.uint8), "c"
+        )
         assert received.numpy()[:, 0].tolist() == [[2, 0], [12, 10]][pair.rank]
     rotated = backend.group([(1, 2, 0)])
     assert rotated.all_gather(values[:1], "d").numpy().tolist() == [1, 2, 0]
     assert rotated.reduce_scatter(tf.range(3.0), "e").numpy().tolist() == [3 * rotated.rank]
-    received = backend.group([(0, 1, 2)]).all_to_all(tf.cast(10 * tf.range(3)[:, None] + rank, tf.uint8), "f")
+    received = backend.group([(0, 1, 2)]).all_to_all(
+        tf.cast(10 * tf.range(3)[:, None] + rank, tf.uint8), "f"
+    )
     assert received.numpy().ravel().tolist() == [10 * rank + sender for sender in range(3)]
 
     if rank == 1:  # a strategy of one rank alone leaves the keys of the next one equal
@@ -66,22 +74,43 @@ def test_each_collective():
 
 
 def normalized():
-    return keras.Sequential([keras.Input((6,)), dense(8, 1), keras.layers.BatchNormalization(synchronized=True), dense(1, 2)])
+    return keras.Sequential(
+        [
+            keras.Input((6,)),
+            dense(8, 1),
+            keras.layers.BatchNormalization(synchronized=True),
+            dense(1, 2),
+        ]
+    )
 
 
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_statistics_metrics_eager_steps_and_local_steps():
     strategy, data, fit = device_strategy(), some_data(rows=18), {"batch_size": 8}
     for is_eager in (False, True):
-        options = {"optimizer": keras.optimizers.SGD, "loss": lambda: "mse", "metrics": lambda: ["mae"]}
-        results = train(strategy, normalized, data, fit=fit, run_eagerly=lambda is_eager=is_eager: is_eager, **options)
+        options = {
+            "optimizer": keras.optimizers.SGD,
+            "loss": lambda: "mse",
+            "metrics": lambda: ["mae"],
+        }
+        results = train(
+            strategy,
+            normalized,
+            data,
+            fit=fit,
+            run_eagerly=lambda is_eager=is_eager: is_eager,
+            **options,
+        )
         assert_same_training(results)
         assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
     assert results[0][0].predict(data[0], batch_size=8, verbose=0).shape == (18, 1)
     for sync in (tfdist.sync.LocalSGD(2), tfdist.sync.BoundedStaleness(1)):
         found = []
         for collectives in ("device", "host"):
-            with mock.patch.dict(os.environ, {COLLECTIVES: collectives}), tfdist.HierarchicalStrategy(sync=sync).scope():
+            with (
+                mock.patch.dict(os.environ, {COLLECTIVES: collectives}),
+                tfdist.HierarchicalStrategy(sync=sync).scope(),
+            ):
                 model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
                 model.compile("sgd", "mse")
             model.fit(*some_data(rows=32), batch_size=8, shuffle=False, verbose=0)
@@ -110,7 +139,14 @@ def test_the_chief_goes_on_after_the_others_have_ended():
     if device_strategy().is_chief:
         time.sleep(7)  # longer than the monitor waits after losing a rank
         alone = tfdist.HierarchicalStrategy(communicator="local")
-        assert float(tf.function(lambda: alone.extended.group.all_reduce([[tf.ones([])] * 2])[0], autograph=False)()) == 2
+        assert (
+            float(
+                tf.function(
+                    lambda: alone.extended.group.all_reduce([[tf.ones([])] * 2])[0], autograph=False
+                )()
+            )
+            == 2
+        )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
@@ -142,7 +178,10 @@ def test_a_traced_collective_times_out_but_not_for_a_busy_rank_or_a_failed_step(
     assert float(step()) == 2
     if group.rank == 0:
         with pytest.raises(tf.errors.DeadlineExceededError, match=TIMEOUT):
-            tf.function(lambda: group._executor._backend.all_reduce([tf.ones([2])], "alone"), autograph=False)()
+            tf.function(
+                lambda: group._executor._backend.all_reduce([tf.ones([2])], "alone"),
+                autograph=False,
+            )()
     group.barrier(lambda: "end together")
 
 
@@ -150,7 +189,9 @@ def hang_in_horovod():
     watchdog._EXIT_AFTER_S = 1
     group = device_strategy().extended.group
     if group.rank == 0:
-        tf.function(lambda x: group._executor._backend.all_reduce([x], "alone"), autograph=False)(tf.ones([2]))
+        tf.function(lambda x: group._executor._backend.all_reduce([x], "alone"), autograph=False)(
+            tf.ones([2])
+        )
     time.sleep(100)
 
 
@@ -175,11 +216,14 @@ def test_a_given_port_and_a_proxy():
         (port,) = free_ports(1)
         os.environ[COLLECTIVE_PORT] = str(port)
         with mock.patch(
-            "tfdist.strategy.addresses.collective_ports", lambda environ, count: [*collective_ports(environ, 1), *free_ports(1)]
+            "tfdist.strategy.addresses.collective_ports",
+            lambda environ, count: [*collective_ports(environ, 1), *free_ports(1)],
         ):
             group = device_strategy().extended.group  # the port after a free one may be taken
         assert float(group.all_reduce([[tf.ones([])]])[0]) == 2
-    assert group.rank or port in [each.laddr.port for each in psutil.Process().net_connections() if each.status == "LISTEN"]
+    assert group.rank or port in [
+        each.laddr.port for each in psutil.Process().net_connections() if each.status == "LISTEN"
+    ]
 
 
 @on_ranks(Layout(1, 2))
@@ -189,10 +233,14 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
     for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):
         with strategy.scope():
             model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
-            optimizer = tfdist.mixed_precision.LossScaleOptimizer(keras.optimizers.AdamW(0.1), 8.0, 2, max_skipped_steps=3)
+            optimizer = tfdist.mixed_precision.LossScaleOptimizer(
+                keras.optimizers.AdamW(0.1), 8.0, 2, max_skipped_steps=3
+            )
             model.compile(optimizer, "mse", jit_compile=is_compiled)
         model.fit(x, y, batch_size=8, shuffle=False, verbose=0)
-        found.append([[copy.numpy() for copy in copies(variable)] for variable in all_variables(model)])
+        found.append(
+            [[copy.numpy() for copy in copies(variable)] for variable in all_variables(model)]
+        )
         with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps"):
             model.fit(x * np.nan, y, batch_size=8, verbose=0)
     for values, expected in zip(*found, strict=True):
@@ -202,7 +250,11 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e25])
 def test_the_unrolled_qr(scale):
     matrix = np.random.default_rng(0).normal(size=(9, 4))
-    np.testing.assert_allclose(householder_basis(tf.constant(scale * matrix, tf.float32)), np.linalg.qr(matrix)[0], atol=1e-5)
+    np.testing.assert_allclose(
+        householder_basis(tf.constant(scale * matrix, tf.float32)),
+        np.linalg.qr(matrix)[0],
+        atol=1e-5,
+    )
     for dependent in (0 * matrix, matrix[:, [0, 0, 1, 1]], matrix[:4]):
         basis = householder_basis(tf.constant(scale * dependent, tf.float32)).numpy()
         np.testing.assert_allclose(basis.T @ basis, np.eye(4), atol=1e-5)

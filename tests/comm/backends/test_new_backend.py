@@ -22,7 +22,14 @@ def test_a_registered_backend_trains_like_one_process():
     calls, steps = gather_backend.CALLS, 2 * 48 // 8
     calls.clear()
     fit = {"batch_size": 8, "epochs": 2}
-    results = train(strategy, mlp, some_data(48), fit=fit, optimizer=lambda: keras.optimizers.SGD(0.1), loss=lambda: "mse")
+    results = train(
+        strategy,
+        mlp,
+        some_data(48),
+        fit=fit,
+        optimizer=lambda: keras.optimizers.SGD(0.1),
+        loss=lambda: "mse",
+    )
     assert_same_training(results)
     model = results[0][0]
     assert_equal_on_all_ranks(strategy, model.get_weights())
@@ -30,5 +37,7 @@ def test_a_registered_backend_trains_like_one_process():
     assert calls["reduced_elements"] >= steps * model.count_params()  # every gradient of every step
 
     gathers = calls["all_gather"]
-    assert group_of(strategy).all_gather(tf.fill([strategy.rank + 1], strategy.rank)).numpy().tolist() == [0, 1, 1]
+    assert group_of(strategy).all_gather(
+        tf.fill([strategy.rank + 1], strategy.rank)
+    ).numpy().tolist() == [0, 1, 1]
     assert calls["all_gather"] > gathers

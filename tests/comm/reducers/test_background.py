@@ -16,7 +16,9 @@ class InOrder(Doubling):
 
 def create_executor(all_reduce_array):
     total = BackgroundReducer(
-        types.SimpleNamespace(begin=lambda array: types.SimpleNamespace(array=all_reduce_array(array), left=0))
+        types.SimpleNamespace(
+            begin=lambda array: types.SimpleNamespace(array=all_reduce_array(array), left=0)
+        )
     )
     return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
@@ -39,7 +41,9 @@ def test_buckets_are_reduced_in_order_on_one_thread():
 
 
 def test_a_bucket_is_sent_while_later_ones_are_computed():
-    """The last gradient is only computed once the first bucket has been sent: without overlap this would wait for ever."""
+    """The last gradient is only computed once the first bucket has been sent: without overlap this
+    would wait for ever.
+    """
     first_sent = threading.Event()
 
     def double(array):
@@ -55,7 +59,9 @@ def test_a_bucket_is_sent_while_later_ones_are_computed():
 
     @tf.function
     def step(unknown):
-        slow = tf.fill([4], tf.ensure_shape(tf.numpy_function(late, [unknown], tf.float32, stateful=False), []))
+        slow = tf.fill(
+            [4], tf.ensure_shape(tf.numpy_function(late, [unknown], tf.float32, stateful=False), [])
+        )
         return executor.all_reduce([[slow], [tf.ones([4])]])
 
     assert [float(total[0]) for total in step(tf.constant(0))] == [1, 1]

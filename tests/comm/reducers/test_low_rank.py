@@ -29,7 +29,10 @@ def strategy_between_hosts(compression, **settings):
 
 def some_gradients(strategy, seed=0):
     generator = np.random.default_rng(seed)
-    return [generator.normal(size=(strategy.num_replicas_in_sync, *shape)).astype("float32") for shape in SHAPES]
+    return [
+        generator.normal(size=(strategy.num_replicas_in_sync, *shape)).astype("float32")
+        for shape in SHAPES
+    ]
 
 
 def reference(gradients, settings, steps):
@@ -51,10 +54,16 @@ def reference(gradients, settings, steps):
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_equal_to_numpy():
-    for settings in (PowerSGD(), PowerSGD(rank=1, warm_start=False), PowerSGD(rank=4, error_feedback=False)):
+    for settings in (
+        PowerSGD(),
+        PowerSGD(rank=1, warm_start=False),
+        PowerSGD(rank=4, error_feedback=False),
+    ):
         strategy = strategy_between_hosts(settings)
         gradients = some_gradients(strategy)
-        steps = sum_over_replicas(strategy, [tf.constant(gradient) for gradient in gradients], steps=3)
+        steps = sum_over_replicas(
+            strategy, [tf.constant(gradient) for gradient in gradients], steps=3
+        )
         state = reducer_state_of(strategy)
         for index, gradient in enumerate(gradients):
             if gradient.ndim == 2:
@@ -64,8 +73,14 @@ def test_equal_to_numpy():
             for found, wanted in zip(steps, expected, strict=True):
                 np.testing.assert_allclose(found[index].reshape(wanted.shape), wanted, atol=2e-4)
             if settings.error_feedback:
-                (name,) = (name for name in state if name.endswith("/matrix") and state[name].shape == residual.shape[1:])
-                matrix, basis, sent = (state[name.replace("matrix", part)] for part in ("matrix", "basis", "sent"))
+                (name,) = (
+                    name
+                    for name in state
+                    if name.endswith("/matrix") and state[name].shape == residual.shape[1:]
+                )
+                matrix, basis, sent = (
+                    state[name.replace("matrix", part)] for part in ("matrix", "basis", "sent")
+                )
                 unsent = group_of(strategy).all_gather_stacked(matrix - basis @ sent.T).sum(0)
                 np.testing.assert_allclose(unsent, residual.sum(0), atol=1e-3)
 
@@ -86,7 +101,9 @@ def check_low_rank_and_infinite_gradients():
     infinite = gradients.copy()
     infinite[1, 3, 5] = np.inf
     assert not np.isfinite(sum_over_replicas(strategy, [tf.constant(infinite)])[0][0]).any()
-    np.testing.assert_allclose(sum_over_replicas(strategy, [tf.constant(gradients)])[0][0], 3 * thin, atol=1e-3)
+    np.testing.assert_allclose(
+        sum_over_replicas(strategy, [tf.constant(gradients)])[0][0], 3 * thin, atol=1e-3
+    )
     # A small model's matrices go together: each bucket would take two messages.
     strategy = strategy_between_hosts("powersgd")
     sum_over_replicas(strategy, [tf.ones([2, 512, 512])] * 4)
@@ -120,9 +137,19 @@ def train(strategy, folder, epochs):
     keras.utils.set_random_seed(1)
     x = np.random.default_rng(0).normal(size=(48, 64)).astype("float32")
     with strategy.scope():
-        model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(128, "tanh"), keras.layers.Dense(64)])
+        model = keras.Sequential(
+            [keras.Input((64,)), keras.layers.Dense(128, "tanh"), keras.layers.Dense(64)]
+        )
         model.compile(keras.optimizers.SGD(0.1, momentum=0.9), "mse")
-    model.fit(x, x, batch_size=16, epochs=epochs, shuffle=False, verbose=0, callbacks=[CheckpointAndResume(folder)])
+    model.fit(
+        x,
+        x,
+        batch_size=16,
+        epochs=epochs,
+        shuffle=False,
+        verbose=0,
+        callbacks=[CheckpointAndResume(folder)],
+    )
     return model.get_weights()
 
 

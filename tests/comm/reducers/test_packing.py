@@ -15,13 +15,18 @@ from tfdist.errors import InvalidArgumentError
 @on_ranks(Layout(2, 2, "mpi"))
 def test_small_and_large_tensors_of_several_devices():
     strategy = tfdist.HierarchicalStrategy()
-    for width in (128, 512):  # TensorFlow concatenates the tensors of the first, and NumPy those of the second
+    # TensorFlow concatenates the tensors of the first, and NumPy those of the second.
+    for width in (128, 512):
 
         def build(width=width):
-            return keras.Sequential([keras.Input((width,)), dense(width, 1, activation="tanh"), dense(1, 2)])
+            return keras.Sequential(
+                [keras.Input((width,)), dense(width, 1, activation="tanh"), dense(1, 2)]
+            )
 
         data, fit = some_data(16, width), {"batch_size": 8}
-        assert_same_training(train(strategy, build, data, fit=fit, optimizer=lambda: "sgd", loss=lambda: "mse"))
+        assert_same_training(
+            train(strategy, build, data, fit=fit, optimizer=lambda: "sgd", loss=lambda: "mse")
+        )
 
 
 @pytest.mark.parametrize("length", [1, 2**16])

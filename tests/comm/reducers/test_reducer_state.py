@@ -7,7 +7,10 @@ from tfdist.state.compression_state import CompressionState
 def test_residuals_follow_the_loss_scale():
     state = ReducerState()
     residuals = {
-        number: state.within(number).variable("residual", lambda: tf.constant([8.0]), is_residual=True) for number in ("1", "10")
+        number: state.within(number).variable(
+            "residual", lambda: tf.constant([8.0]), is_residual=True
+        )
+        for number in ("1", "10")
     }
     basis = state.within("1").variable("basis", lambda: tf.constant([8.0]))
     for factor in (0.5, 1.0, 0.5):

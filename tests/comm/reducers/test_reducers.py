@@ -1,4 +1,6 @@
-"""All-reduces between processes: every algorithm and every compressor, on the backends that have them."""
+"""All-reduces between processes: every algorithm and every compressor, on the backends that have
+them.
+"""
 
 import socket
 import time
@@ -28,7 +30,9 @@ def place_ranks(monkeypatch, per_host):
 
 def sum_over_replicas(strategy, gradients, steps=1, exactly=False):
     """What an optimizer gets: the sum over replicas of each replica's gradients, for some steps."""
-    return traced_sum(strategy, [gradient.shape[1:] for gradient in gradients], exactly)(gradients, steps)
+    return traced_sum(strategy, [gradient.shape[1:] for gradient in gradients], exactly)(
+        gradients, steps
+    )
 
 
 def traced_sum(strategy, shapes, exactly=False):
@@ -46,7 +50,10 @@ def traced_sum(strategy, shapes, exactly=False):
     traced = tf.function(lambda gradients: strategy.run(replica, args=(gradients,)))
 
     def run(gradients, steps=1):
-        return [[strategy.experimental_local_results(total)[-1].numpy() for total in traced(gradients)] for _ in range(steps)]
+        return [
+            [strategy.experimental_local_results(total)[-1].numpy() for total in traced(gradients)]
+            for _ in range(steps)
+        ]
 
     return run
 
@@ -60,7 +67,10 @@ def reducer_state_of(strategy):
 def random_gradients(strategy, scale=1.0):
     generator = np.random.default_rng(1)
     replicas = strategy.num_replicas_in_sync
-    return [tf.constant(generator.normal(0, scale, (replicas, *shape)).astype("float32")) for shape in SHAPES]
+    return [
+        tf.constant(generator.normal(0, scale, (replicas, *shape)).astype("float32"))
+        for shape in SHAPES
+    ]
 
 
 def check_sums(strategy, rtol, summed=None):
@@ -68,7 +78,11 @@ def check_sums(strategy, rtol, summed=None):
     for sums in (summed or traced_sum(strategy, SHAPES))(gradients, steps=2):
         for total, gradient in zip(sums, gradients, strict=True):
             np.testing.assert_allclose(total, gradient.numpy().sum(0), rtol=rtol, atol=rtol)
-        digest = np.frombuffer(b"".join(total.tobytes() for total in sums), np.uint8).astype(np.int64).sum()
+        digest = (
+            np.frombuffer(b"".join(total.tobytes() for total in sums), np.uint8)
+            .astype(np.int64)
+            .sum()
+        )
         assert len(set(strategy._coordinator.gather("compare digests", int(digest)))) == 1
 
 
@@ -78,7 +92,8 @@ def test_every_algorithm():
         check_sums(tfdist.HierarchicalStrategy(algorithm=algorithm, fusion_bytes=20_000), 1e-5)
 
 
-# For int8: twice, since the error of the step before is added, half a step of each rank's part (6 / 126) and of the sum (12 / 126).
+# For int8: twice, since the error of the step before is added, half a step of each rank's part (6 /
+# 126) and of the sum (12 / 126).
 TOLERANCES = (("none", 1e-5), ("fp16", 4e-3), ("bf16", 3e-2), ("int8", 0.3))
 
 
@@ -129,7 +144,9 @@ def check_range(strategy):
     """The mean fits into a half, the sum does not (horovod#1699)."""
     large = tf.fill((strategy.num_replicas_in_sync, 300, 40), 4e4)
     # The replicas of one process are summed before compression.
-    (sums,) = sum_over_replicas(strategy, [large / strategy.extended._num_replicas_in_sync * strategy.size])
+    (sums,) = sum_over_replicas(
+        strategy, [large / strategy.extended._num_replicas_in_sync * strategy.size]
+    )
     np.testing.assert_allclose(sums[0], 4e4 * strategy.size, rtol=1e-2)
 
 
@@ -151,9 +168,12 @@ def test_what_int8_does_not_send_is_sent_later():
     sent = np.sum([sums[0] for sums in steps], axis=0)
     unsent = group_of(strategy).all_gather_stacked(bucket["rows"]).sum(0).ravel()
     unsent = unsent + group_of(strategy).all_gather_stacked(bucket["total"]).ravel()
-    # A bucket begins with the last tensor; the first one follows the others, each of which fills a multiple of 16 elements.
+    # A bucket begins with the last tensor; the first one follows the others, each of which fills a
+    # multiple of 16 elements.
     start = sum(-(-int(np.prod(shape)) // 16) * 16 for shape in SHAPES[1:])
-    np.testing.assert_allclose(sent + unsent[start : start + exact.size].reshape(exact.shape), 40 * exact, atol=2e-3)
+    np.testing.assert_allclose(
+        sent + unsent[start : start + exact.size].reshape(exact.shape), 40 * exact, atol=2e-3
+    )
 
 
 @on_ranks(Layout(2, 1, "horovod"), Layout(3, 1, "horovod"))
@@ -183,12 +203,15 @@ def test_buckets_that_are_ready_in_another_order_on_each_rank():
     zero = tf.Variable(0)  # TensorFlow would compute constants once, before the step
 
     def late(number):
-        # The stage of each gradient differs from rank to rank; the first bucket is the last to be ready on rank 0.
+        # The stage of each gradient differs from rank to rank; the first bucket is the last to be
+        # ready on rank 0.
         time.sleep(0.1 * ((int(number) + strategy.rank) % 4))
         return np.float32(number)
 
     def replica():
-        numbers = [tf.numpy_function(late, [zero + n], tf.float32, stateful=False) for n in range(4)]
+        numbers = [
+            tf.numpy_function(late, [zero + n], tf.float32, stateful=False) for n in range(4)
+        ]
         gradients = [tf.fill([5000], tf.ensure_shape(number, [])) for number in numbers]
         return tf.distribute.get_replica_context().all_reduce("SUM", gradients)
 
@@ -204,7 +227,11 @@ def test_options_on_one_host():
 
 
 def check_different_options_are_refused():
-    for setting, values in (("algorithm", ("auto", "ring")), ("fusion_bytes", (1, 2)), ("compression", ("fp16", None))):
+    for setting, values in (
+        ("algorithm", ("auto", "ring")),
+        ("fusion_bytes", (1, 2)),
+        ("compression", ("fp16", None)),
+    ):
         rank = tfdist.HierarchicalStrategy().rank
         with pytest.raises(tfdist.RankMismatchError, match=f"{setting}.* on rank 0.* on rank 1"):
             tfdist.HierarchicalStrategy(**{setting: values[rank]})

@@ -1,4 +1,7 @@
-"""Which reducer is selected for a backend, a topology and the devices; the reducers are tested elsewhere."""
+"""Which reducer is selected for a backend, a topology and the devices.
+
+The reducers are tested elsewhere.
+"""
 
 import pytest
 
@@ -50,15 +53,30 @@ UNEVEN = Topology(("a", "a", "a", "b"), (1,) * 4)
     ],
 )
 def test_a_backend_without_point_to_point_messages(topology, algorithm, on_gpus, kind):
-    found = create_reducer(Communicator(LocalControlPlane(), Backend()), topology, algorithm, on_gpus)
-    assert kind == ("grouped" if isinstance(found, HierarchicalReducer) else "unpacked" if found._packer is None else "packed")
+    found = create_reducer(
+        Communicator(LocalControlPlane(), Backend()), topology, algorithm, on_gpus
+    )
+    assert kind == (
+        "grouped"
+        if isinstance(found, HierarchicalReducer)
+        else "unpacked"
+        if found._packer is None
+        else "packed"
+    )
 
 
 def test_hierarchical_needs_even_hosts():
     with refused(InvalidArgumentError, algorithm="hierarchical"):
-        create_reducer(Communicator(LocalControlPlane(), Backend()), UNEVEN, "hierarchical", on_gpus=False)
+        create_reducer(
+            Communicator(LocalControlPlane(), Backend()), UNEVEN, "hierarchical", on_gpus=False
+        )
 
 
 def test_one_process_accepts_any_algorithm():
-    found = create_reducer(Communicator(LocalControlPlane(), LocalBackend()), Topology(("a",), (1,)), "hierarchical", on_gpus=False)
+    found = create_reducer(
+        Communicator(LocalControlPlane(), LocalBackend()),
+        Topology(("a",), (1,)),
+        "hierarchical",
+        on_gpus=False,
+    )
     assert isinstance(found, NativeReducer)

@@ -30,14 +30,27 @@ def backend():
 
 def create_executor(backend, compressed=None):
     exact = NativeReducer(backend, packed=False)
-    return Executor(backend, FakeCoordinator(), 2**20, exact, compressed or exact, small_reducer=SmallReducer(backend))
+    return Executor(
+        backend,
+        FakeCoordinator(),
+        2**20,
+        exact,
+        compressed or exact,
+        small_reducer=SmallReducer(backend),
+    )
 
 
 @pytest.mark.parametrize("graph", [False, True])
 def test_a_few_numbers_are_one_message(backend, graph):
     executor = create_executor(backend)
-    values = [[tf.reshape(tf.range(6.0), [2, 3])] * 2, [tf.constant(1.0)] * 2, [tf.ones([4, 1])] * 2]
-    matrix, number, column = (tf.function(executor.all_reduce) if graph else executor.all_reduce)(values)
+    values = [
+        [tf.reshape(tf.range(6.0), [2, 3])] * 2,
+        [tf.constant(1.0)] * 2,
+        [tf.ones([4, 1])] * 2,
+    ]
+    matrix, number, column = (tf.function(executor.all_reduce) if graph else executor.all_reduce)(
+        values
+    )
     np.testing.assert_array_equal(matrix, 4 * np.arange(6).reshape(2, 3))
     assert (float(number), column.numpy().tolist()) == (4, [[4]] * 4)
     assert (backend.small, backend.buckets) == ([11], [])
@@ -45,7 +58,9 @@ def test_a_few_numbers_are_one_message(backend, graph):
 
 def test_large_or_compressed_values_use_the_other_reducers(backend):
     create_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
-    create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce([[tf.ones(5000)]], ReducerState())
+    create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce(
+        [[tf.ones(5000)]], ReducerState()
+    )
     assert backend.small == []
 
 
@@ -56,9 +71,14 @@ def test_a_step_of_a_small_model_is_a_barrier_and_one_message():
     import tfdist
 
     strategy, sent = tfdist.HierarchicalStrategy(), []
-    for control in (strategy._coordinator._control, strategy.extended.group._executor._backend.control):
+    for control in (
+        strategy._coordinator._control,
+        strategy.extended.group._executor._backend.control,
+    ):
         plain = control.all_reduce_array
-        control.all_reduce_array = lambda array, plain=plain: sent.append(array.dtype.name) or plain(array)
+        control.all_reduce_array = lambda array, plain=plain: (
+            sent.append(array.dtype.name) or plain(array)
+        )
     with strategy.scope():
         model = mlp()
         model.compile(keras.optimizers.SGD(0.1), "binary_crossentropy")

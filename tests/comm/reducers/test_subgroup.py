@@ -24,7 +24,9 @@ def bytes_between_hosts(hosts):
     sizes, send = [], TcpTransport.send
 
     def counted(self, view, destination):
-        sizes.append(view.nbytes * (hosts[self._ranks[destination]] != hosts[self._ranks[self.rank]]))
+        sizes.append(
+            view.nbytes * (hosts[self._ranks[destination]] != hosts[self._ranks[self.rank]])
+        )
         return send(self, view, destination)
 
     with mock.patch.object(TcpTransport, "send", counted):
@@ -33,25 +35,31 @@ def bytes_between_hosts(hosts):
 
 def reducer_of(strategy, hosts, compression, groups):
     topology = Topology(tuple(hosts), (1,) * len(hosts))
-    return dataclasses.replace(strategy.extended.group.reducers, topology=topology, compression=compression).within(
-        groups, strategy.rank
-    )
+    return dataclasses.replace(
+        strategy.extended.group.reducers, topology=topology, compression=compression
+    ).within(groups, strategy.rank)
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_weighted_sums_in_the_background():
-    strategy, means = tfdist.HierarchicalStrategy(), np.random.default_rng(0).uniform(-1, 1, (2, 5001))
+    strategy, means = (
+        tfdist.HierarchicalStrategy(),
+        np.random.default_rng(0).uniform(-1, 1, (2, 5001)),
+    )
     packed = (np.c_[means, [1, 1]] * [[1_000_001], [300_000]]).astype("float32")  # beyond float16
     own, exact = packed[strategy.rank], packed.sum(0)
     for compression in ("fp16", "int8"):
         reducer, state = reducer_of(strategy, "ab", compression, [range(2)]), ReducerState()
         infinite = np.where(np.arange(5002) < strategy.rank, np.float32("inf"), own)
-        futures = [reducer.begin_weighted(array, state) for array in [0 * own, infinite, *[own] * 20]]
+        futures = [
+            reducer.begin_weighted(array, state) for array in [0 * own, infinite, *[own] * 20]
+        ]
         empty, overflown, *totals = (future.result() for future in futures)
         assert not empty.any()
         assert overflown[0] == np.inf
         assert {total[-1] for total in totals} == {1_300_001}
-        assert 1e-5 < np.abs(np.mean(totals, 0) - exact).max() / exact[-1] < 1e-3  # one step of int8 is 8e-3
+        # One step of int8 is 8e-3.
+        assert 1e-5 < np.abs(np.mean(totals, 0) - exact).max() / exact[-1] < 1e-3
         assert_equal_on_all_ranks(strategy, totals[-1:])
 
 
@@ -59,12 +67,26 @@ def test_weighted_sums_in_the_background():
 def test_each_group_sums_its_own_tensors():
     strategy, groups = tfdist.HierarchicalStrategy(), [(0, 2), (1, 3)]
     stage, random = strategy.rank % 2, np.random.default_rng(0)
-    matrices = np.einsum("ri,j->rij", random.uniform(-1, 1, (4, 100 + stage)), random.uniform(-1, 1, 100)).astype("float32")
-    own, exact = [tf.constant(matrices[strategy.rank]), tf.ones([3], tf.float64)], matrices[stage::2].sum(0)
-    cases = [("aabb", "bf16", 1 / 2, 2e-2), ("aabb", "int8", 1 / 4, 1e-3), ("aabb", PowerSGD(start_step=5), 0.28, 1e-5)]
-    for hosts, compression, share, error in [*cases, ("aaab", "int8", stage / 4, 1e-3 if stage else 1e-5)]:
+    matrices = np.einsum(
+        "ri,j->rij", random.uniform(-1, 1, (4, 100 + stage)), random.uniform(-1, 1, 100)
+    ).astype("float32")
+    own, exact = (
+        [tf.constant(matrices[strategy.rank]), tf.ones([3], tf.float64)],
+        matrices[stage::2].sum(0),
+    )
+    cases = [
+        ("aabb", "bf16", 1 / 2, 2e-2),
+        ("aabb", "int8", 1 / 4, 1e-3),
+        ("aabb", PowerSGD(start_step=5), 0.28, 1e-5),
+    ]
+    for hosts, compression, share, error in [
+        *cases,
+        ("aaab", "int8", stage / 4, 1e-3 if stage else 1e-5),
+    ]:
         reducer = reducer_of(strategy, hosts, compression, groups)
-        reduce = tf.function(functools.partial(reducer.all_reduce, state=ReducerState()), autograph=False)
+        reduce = tf.function(
+            functools.partial(reducer.all_reduce, state=ReducerState()), autograph=False
+        )
         with bytes_between_hosts(hosts) as sizes:
             totals, counts = zip(*(reduce(own) for _ in range(20)), strict=True)
         assert sum(sizes) / 20 / exact.nbytes == pytest.approx(share, rel=0.05)

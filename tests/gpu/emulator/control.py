@@ -1,4 +1,7 @@
-"""Controls the emulator from inside a process that runs on it. No function here initializes a GPU."""
+"""Controls the emulator from inside a process that runs on it.
+
+No function here initializes a GPU.
+"""
 
 import ctypes
 import functools
@@ -16,22 +19,31 @@ def mark(text: str) -> None:
 
 
 def hang_nccl() -> None:
-    """Makes every later NCCL operation of this process block its stream until its communicator is aborted."""
+    """Makes every later NCCL operation of this process block its stream until its communicator is
+    aborted.
+    """
     _library().mockgpu_hang_nccl()
 
 
 def set_jitter(microseconds: int) -> None:
-    """Delays each piece of work in this process's streams by a random time up to `microseconds`; 0 turns that off."""
+    """Delays each piece of work in this process's streams by a random time up to `microseconds`; 0
+    turns that off.
+    """
     _library().mockgpu_set_jitter(microseconds)
 
 
 def set_rounding(seed: int) -> None:
-    """Makes each GPU add in an order of its own, chosen by `seed`, its host and its index; 0 turns that off."""
+    """Makes each GPU add in an order of its own, chosen by `seed`, its host and its index; 0 turns
+    that off.
+    """
     _library().mockgpu_set_rounding(seed)
 
 
 @functools.cache
 def _library() -> ctypes.CDLL:
     if not is_active():
-        raise RuntimeError("This process has no emulated GPUs. Start it with `python -m tests.gpu.emulator COMMAND...`.")
+        raise RuntimeError(
+            "This process has no emulated GPUs. Start it with `python -m tests.gpu.emulator "
+            "COMMAND...`."
+        )
     return ctypes.CDLL("libmockgpu.so")

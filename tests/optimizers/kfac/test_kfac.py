@@ -50,7 +50,10 @@ def assert_near(found, wanted):
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
 @pytest.mark.parametrize("use_bias", [True, False])
 def test_dense_layers_match_the_reference(shape, use_bias):
-    x, y = RNG.normal(size=(7, *shape)).astype("float32"), RNG.normal(size=(7, *shape[:-1], 4)).astype("float32")
+    x, y = (
+        RNG.normal(size=(7, *shape)).astype("float32"),
+        RNG.normal(size=(7, *shape[:-1], 4)).astype("float32"),
+    )
     found = step_of(keras.layers.Dense(4, use_bias=use_bias), x, y)
     a = x.reshape(-1, 5)
     (wanted,) = expected([(reference.with_one(a) if use_bias else a, y.reshape(-1, 4))], samples=7)
@@ -71,33 +74,50 @@ def test_convolutions_match_the_reference(settings):
     y = RNG.normal(size=layer.compute_output_shape(x.shape)).astype("float32")
     kernel, *bias = step_of(layer, x, y)
     groups = []
-    for inputs, gradients in zip(np.split(x, layer.groups, -1), np.split(y, layer.groups, -1), strict=True):
-        a = reference.patches(inputs, layer.kernel_size, layer.strides, layer.dilation_rate, layer.padding)
-        groups.append((reference.with_one(a) if bias else a, gradients.reshape(-1, 6 // layer.groups)))
+    for inputs, gradients in zip(
+        np.split(x, layer.groups, -1), np.split(y, layer.groups, -1), strict=True
+    ):
+        a = reference.patches(
+            inputs, layer.kernel_size, layer.strides, layer.dilation_rate, layer.padding
+        )
+        groups.append(
+            (reference.with_one(a) if bias else a, gradients.reshape(-1, 6 // layer.groups))
+        )
     assert_near(
-        np.concatenate([kernel.reshape(-1, 6), *(each[None] for each in bias)]), np.concatenate(expected(groups, samples=5), 1)
+        np.concatenate([kernel.reshape(-1, 6), *(each[None] for each in bias)]),
+        np.concatenate(expected(groups, samples=5), 1),
     )
 
 
 def test_embeddings_match_the_reference():
-    x, y = RNG.integers(0, 6, size=(9, 3)).astype("int32"), RNG.normal(size=(9, 3, 4)).astype("float32")
+    x, y = (
+        RNG.integers(0, 6, size=(9, 3)).astype("int32"),
+        RNG.normal(size=(9, 3, 4)).astype("float32"),
+    )
     (found,) = step_of(keras.layers.Embedding(8, 4), x, y)
     assert_near(found, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], samples=9)[0])
     assert not found[6:].any()
 
 
 def test_factors_are_averaged_and_inverses_follow_them():
-    """Three steps; factors in each, inverses in the first and the third, with a damping of their own."""
+    """Three steps; factors in each, inverses in the first and the third, with a damping of their
+    own.
+    """
     schedule = keras.optimizers.schedules.PiecewiseConstantDecay([1], [DAMPING, 4 * DAMPING])
     x, y = RNG.normal(size=(12, 3)).astype("float32"), RNG.normal(size=(12, 2)).astype("float32")
-    optimizer = KFAC(0.1, 0.0, schedule, 0.6, factor_update_steps=1, inverse_update_steps=2, kl_clip=None)
+    optimizer = KFAC(
+        0.1, 0.0, schedule, 0.6, factor_update_steps=1, inverse_update_steps=2, kl_clip=None
+    )
     model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, use_bias=False)])
     model.compile(optimizer, product)
     weights, running = model.get_weights()[0].astype("float64"), [0.0, 0.0]
     model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
     for step, decay in enumerate((0, 0.5, 0.6)):  # the mean of the first two
         a, g = x[4 * step : 4 * step + 4], y[4 * step : 4 * step + 4]
-        running = [decay * old + (1 - decay) * new for old, new in zip(running, reference.factors(a, g, 4), strict=True)]
+        running = [
+            decay * old + (1 - decay) * new
+            for old, new in zip(running, reference.factors(a, g, 4), strict=True)
+        ]
         if step % 2 == 0:
             ((inputs, gradients),) = reference.inverses([running], (DAMPING, 4 * DAMPING)[step > 1])
         weights -= 0.1 * inputs @ (a.T @ g / 4) @ gradients
@@ -107,14 +127,22 @@ def test_factors_are_averaged_and_inverses_follow_them():
 def test_the_product_of_the_factors_is_the_fisher_matrix_where_inputs_and_gradients_are_independent():
     """Each input with each label, and a model that does not know them yet."""
     inputs, classes = RNG.normal(size=(6, 4)), 3
-    x, y = np.repeat(inputs, classes, 0).astype("float32"), np.tile(np.arange(classes), 6).astype("int32")
+    x, y = (
+        np.repeat(inputs, classes, 0).astype("float32"),
+        np.tile(np.arange(classes), 6).astype("int32"),
+    )
     layer = keras.layers.Dense(classes, kernel_initializer="zeros")
     model = keras.Sequential([keras.Input((4,)), layer])
     model.compile(KFAC(0.1), entropy())
     model.fit(x, y, batch_size=len(x), verbose=0)
     a, g = (factor.numpy()[0] for factor in factors_of(model.optimizer))
-    per_sample = [np.outer([*row, 1], 1 / classes - np.eye(classes)[label]).ravel() for row, label in zip(x, y, strict=True)]
-    np.testing.assert_allclose(np.kron(a, g), np.mean([np.outer(row, row) for row in per_sample], 0), atol=1e-6)
+    per_sample = [
+        np.outer([*row, 1], 1 / classes - np.eye(classes)[label]).ravel()
+        for row, label in zip(x, y, strict=True)
+    ]
+    np.testing.assert_allclose(
+        np.kron(a, g), np.mean([np.outer(row, row) for row in per_sample], 0), atol=1e-6
+    )
 
 
 def factors_of(optimizer):
@@ -127,7 +155,14 @@ def network():
     layers = keras.layers
     shared = layers.Dense(8, "tanh", kernel_initializer=keras.initializers.GlorotUniform(3))
     image = keras.Input((6, 6, 2))
-    x = layers.Conv2D(4, 3, strides=2, padding="same", activation="relu", kernel_initializer=keras.initializers.HeNormal(1))(image)
+    x = layers.Conv2D(
+        4,
+        3,
+        strides=2,
+        padding="same",
+        activation="relu",
+        kernel_initializer=keras.initializers.HeNormal(1),
+    )(image)
     x = layers.Dense(8, kernel_initializer=keras.initializers.HeNormal(2))(layers.Flatten()(x))
     x = layers.LayerNormalization()(shared(shared(x)))
     return keras.Model(image, layers.Dense(3, kernel_initializer=keras.initializers.HeNormal(4))(x))
@@ -149,26 +184,50 @@ def entropy():
     return keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
+@on_ranks(
+    Layout(1, 2),
+    Layout(2, 1, "mpi"),
+    Layout(2, 2, "mpi"),
+    Layout(2, 1, "horovod"),
+    Layout(3, 1, "tensorflow"),
+)
 def test_weights_are_those_of_one_process_after_20_steps():
     strategy = HierarchicalStrategy()
     for optimizer in OPTIMIZERS:
-        results = train(strategy, network, DATA, fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=entropy)
+        results = train(
+            strategy,
+            network,
+            DATA,
+            fit={"batch_size": 8, "epochs": 2},
+            optimizer=optimizer,
+            loss=entropy,
+        )
         assert_same_training(results, 1e-4)
 
 
 @on_ranks(Layout(1, 2))
 def test_inside_accumulation_and_loss_scaling():
-    """Three nested conditions span both devices; the infinite sample makes the outermost skip a step."""
+    """Three nested conditions span both devices.
+
+    The infinite sample makes the outermost skip a step.
+    """
 
     def optimizer():
         return LossScaleOptimizer(OPTIMIZERS[1](), 1024.0, 3)
 
     x, y = DATA[0].copy(), DATA[1]
     x[30] = np.inf
-    results = train(HierarchicalStrategy(), network, (x, y), fit={"batch_size": 8, "epochs": 2}, optimizer=optimizer, loss=entropy)
+    results = train(
+        HierarchicalStrategy(),
+        network,
+        (x, y),
+        fit={"batch_size": 8, "epochs": 2},
+        optimizer=optimizer,
+        loss=entropy,
+    )
     assert_same_training(results, 1e-4)
-    assert int(results[0][0].optimizer.inner_optimizer.iterations.numpy()) == 9  # of 20 batches, 2 are skipped
+    # Of 20 batches, 2 are skipped.
+    assert int(results[0][0].optimizer.inner_optimizer.iterations.numpy()) == 9
     assert all(np.isfinite(weight).all() for weight in results[0][0].get_weights())
 
 
@@ -176,14 +235,25 @@ class Held(keras.callbacks.Callback):
     """Notes how many factors and inverses this rank has."""
 
     def on_train_batch_end(self, batch, logs=None):
-        slots = [slot for slot, _ in slots_of(self.model.optimizer) if "factor" in slot.name or "inverse" in slot.name]
+        slots = [
+            slot
+            for slot, _ in slots_of(self.model.optimizer)
+            if "factor" in slot.name or "inverse" in slot.name
+        ]
         self.share = np.mean([copies(slot)[0].numpy().size > 0 for slot in slots])
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
     held, strategy = Held(), HierarchicalStrategy(shard_optimizer=True)
-    ours = train_ours(strategy, network, DATA, fit={"batch_size": 8, "callbacks": [held]}, optimizer=OPTIMIZERS[0], loss=entropy)
+    ours = train_ours(
+        strategy,
+        network,
+        DATA,
+        fit={"batch_size": 8, "callbacks": [held]},
+        optimizer=OPTIMIZERS[0],
+        loss=entropy,
+    )
     plain = train_plain(network, DATA, fit={"batch_size": 8}, optimizer=OPTIMIZERS[0], loss=entropy)
     assert_same_training([ours, plain], 1e-4)
     assert 0 < held.share < 1
@@ -250,7 +320,9 @@ def test_heads_that_take_turns_both_learn():
             loss = entropy()(y, model(x))
         gradients = tape.gradient(loss, model.trainable_variables)
         optimizer.apply_gradients(zip(gradients, model.trainable_variables, strict=True))
-    assert all(abs(old - new.numpy()).max() > 1e-4 for old, new in zip(before, variables, strict=True))
+    assert all(
+        abs(old - new.numpy()).max() > 1e-4 for old, new in zip(before, variables, strict=True)
+    )
 
 
 def test_the_last_backward_pass_counts():
@@ -283,19 +355,25 @@ def test_layers_that_are_frozen_later():
         model.compile(optimizer, entropy())
         before = model.get_weights()
         model.fit(x, y, batch_size=4, verbose=0)
-        changed = [abs(old - new).max() > 0 for old, new in zip(before, model.get_weights(), strict=True)]
+        changed = [
+            abs(old - new).max() > 0 for old, new in zip(before, model.get_weights(), strict=True)
+        ]
         assert changed == [not frozen, not frozen, True, True]
 
 
 def test_unsupported_losses_nan_and_reuse_are_refused():
     x, y = RNG.normal(size=(16, 5)).astype("float32"), RNG.integers(0, 3, 16)
     model, other = two_heads()
-    model.compile(KFAC(0.1), keras.losses.SparseCategoricalCrossentropy(from_logits=True, reduction="sum"))
+    model.compile(
+        KFAC(0.1), keras.losses.SparseCategoricalCrossentropy(from_logits=True, reduction="sum")
+    )
     with refused(UnsupportedError, reduction="sum", loss="SparseCategoricalCrossentropy"):
         model.fit(x, y, verbose=0)
     model.compile(KFAC(0.1, inverse_update_steps=1), entropy())
     with pytest.raises(tf.errors.OpError, match=r"Received: layer='dense\w*'\."):
-        model.fit(np.where(np.arange(16)[:, None] == 3, np.nan, x), y, batch_size=4, epochs=2, verbose=0)
+        model.fit(
+            np.where(np.arange(16)[:, None] == 3, np.nan, x), y, batch_size=4, epochs=2, verbose=0
+        )
     optimizer = KFAC(0.1)
     optimizer.build(model.trainable_variables)
     other.compile(optimizer, entropy())
@@ -316,24 +394,43 @@ def test_steps_become_smaller_by_a_schedule():
         model.fit(x, y, batch_size=8, verbose=0, shuffle=False)
         before = model.get_weights()
         model.fit(x[:8], y[:8], batch_size=8, verbose=0)
-        lengths[name] = sum(np.square(old - new).sum() for old, new in zip(before, model.get_weights(), strict=True)) ** 0.5
+        lengths[name] = (
+            sum(
+                np.square(old - new).sum()
+                for old, new in zip(before, model.get_weights(), strict=True)
+            )
+            ** 0.5
+        )
     assert lengths["falling"] == pytest.approx(lengths["constant"] / 100, rel=0.1)
 
 
 class RoundingKFAC(KFAC):
     def apply_reduced(self, reduced, variables):
-        super().apply_reduced([tf.cast(tf.cast(each, tf.bfloat16), tf.float32) for each in reduced], variables)
+        super().apply_reduced(
+            [tf.cast(tf.cast(each, tf.bfloat16), tf.float32) for each in reduced], variables
+        )
 
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplified():
-    """Both ranks have the same samples, so their sum is rounded once. Small integers make the gradient itself exact."""
+    """Both ranks have the same samples, so their sum is rounded once.
+
+    Small integers make the gradient itself exact.
+    """
     rng = np.random.default_rng(0)
-    x, y = (np.tile(rng.integers(-32, 32, (2, width)), (2, 1)).astype("float32") / 32 for width in (256, 64))
+    x, y = (
+        np.tile(rng.integers(-32, 32, (2, width)), (2, 1)).astype("float32") / 32
+        for width in (256, 64)
+    )
 
     def change(strategy, cls):
         with strategy.scope():
-            model = keras.Sequential([keras.Input((256,)), keras.layers.Dense(64, use_bias=False, kernel_initializer="zeros")])
+            model = keras.Sequential(
+                [
+                    keras.Input((256,)),
+                    keras.layers.Dense(64, use_bias=False, kernel_initializer="zeros"),
+                ]
+            )
             model.compile(cls(1.0, 0.0, damping=3.0, kl_clip=None), product)
             model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
         return model.get_weights()[0]
@@ -342,7 +439,9 @@ def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplif
         place_ranks(monkeypatch, per_host=1)
         strategy = HierarchicalStrategy(compression="bf16")
         compressed = change(strategy, KFAC)
-        exact, rounded = (change(HierarchicalStrategy(communicator="local"), cls) for cls in (KFAC, RoundingKFAC))
+        exact, rounded = (
+            change(HierarchicalStrategy(communicator="local"), cls) for cls in (KFAC, RoundingKFAC)
+        )
     assert np.linalg.norm(compressed - rounded) < 1e-4 * np.linalg.norm(exact)
     assert np.linalg.norm(rounded - exact) > 10 * 2**-8 * np.linalg.norm(exact)
     assert sum("amplifies" in line for line in lines) == strategy.is_chief
@@ -350,11 +449,16 @@ def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplif
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
 def test_local_steps_have_the_factors_of_their_host():
-    """On one host, they are the steps of all ranks. The second rank has no sample of the last batch."""
+    """On one host, they are the steps of all ranks.
+
+    The second rank has no sample of the last batch.
+    """
     given = {"optimizer": lambda: KFAC(0.05, damping=0.3, **SETTINGS), "data": some_rows(17)}
     wanted = local.train(None, **given)
     for sharding, xla in ((False, local.XLA), ("hosts", {})):
-        found = local.train(LocalSGD(3, scope="hosts"), options={"shard_optimizer": sharding}, **given, **xla)
+        found = local.train(
+            LocalSGD(3, scope="hosts"), options={"shard_optimizer": sharding}, **given, **xla
+        )
         assert local.distance(found, wanted) < 1e-5
 
 

@@ -15,9 +15,15 @@ Variables = list[tf.Variable]
 _ALL_REDUCE = "_all_reduce_sum_gradients"
 
 
-def deserialize(config: object, custom_objects: Mapping[str, object] | None = None) -> keras.optimizers.Optimizer:
+def deserialize(
+    config: object, custom_objects: Mapping[str, object] | None = None
+) -> keras.optimizers.Optimizer:
     """Creates an optimizer from its config; an optimizer is returned as it is."""
-    return keras.optimizers.deserialize(config, custom_objects=custom_objects) if isinstance(config, dict) else config
+    return (
+        keras.optimizers.deserialize(config, custom_objects=custom_objects)
+        if isinstance(config, dict)
+        else config
+    )
 
 
 def build(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
@@ -27,7 +33,9 @@ def build(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
         optimizer.build(variables)
 
 
-def apply_local(optimizer: keras.optimizers.Optimizer, gradients: Gradients, variables: Variables) -> None:
+def apply_local(
+    optimizer: keras.optimizers.Optimizer, gradients: Gradients, variables: Variables
+) -> None:
     """Applies the gradients of one replica, which the optimizer reduces itself."""
     if KERAS_3:
         optimizer.apply(gradients, variables)
@@ -35,7 +43,9 @@ def apply_local(optimizer: keras.optimizers.Optimizer, gradients: Gradients, var
         optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
 
 
-def apply_reduced(optimizer: keras.optimizers.Optimizer, reduced: Gradients, variables: Variables) -> None:
+def apply_reduced(
+    optimizer: keras.optimizers.Optimizer, reduced: Gradients, variables: Variables
+) -> None:
     """Applies gradients that are already reduced over all replicas."""
     pairs = list(zip(reduced, variables, strict=True))
     if hasattr(optimizer, "apply_reduced"):
@@ -53,7 +63,8 @@ def apply_reduced(optimizer: keras.optimizers.Optimizer, reduced: Gradients, var
 def given_reduced(optimizer: keras.optimizers.Optimizer) -> Iterator[None]:
     """Makes a Keras 3 optimizer skip its all-reduce.
 
-    It has no argument for that, so its method is shadowed. Replicas run this interleaved, and any may be the last to leave.
+    It has no argument for that, so its method is shadowed. Replicas run this interleaved, and any
+    may be the last to leave.
     """
     before = vars(optimizer).get(_ALL_REDUCE)  # that of a sharded optimizer, or another replica's
     skip = before if isinstance(before, _SkipAllReduce) else _SkipAllReduce(before)

@@ -17,8 +17,9 @@ def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
     """The variable of the learning rate; refuses a schedule, which only the optimizer advances."""
     if not has_rate_variable(optimizer):
         raise UnsupportedError(
-            "A callback can scale only a learning rate that is a number, not a schedule. Pass the optimizer a float, and express "
-            "the schedule as a callback, such as CosineAnnealing.",
+            "A callback can scale only a learning rate that is a number, not a schedule. Pass "
+            "the optimizer a float, and express the schedule as a callback, such as "
+            "CosineAnnealing.",
             learning_rate=None if _rate(optimizer) is None else type(_rate(optimizer)).__name__,
             optimizer=type(innermost(optimizer)).__name__,
         )
@@ -30,7 +31,10 @@ def has_rate_variable(optimizer: keras.optimizers.Optimizer) -> bool:
 
 
 def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
-    """The learning rate of the next step; a schedule is evaluated at the optimizer's step counter."""
+    """The learning rate of the next step.
+
+    A schedule is evaluated at the optimizer's step counter.
+    """
     if has_rate_variable(optimizer):
         return read_number(rate_variable(optimizer))
     schedule = _rate(optimizer)
@@ -38,15 +42,20 @@ def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
 
 
 def count_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    """The step counter of an optimizer; with `gradient_accumulation_steps`, Keras 3's own attribute is a quotient of it."""
+    """The step counter of an optimizer; with `gradient_accumulation_steps`, Keras 3's own attribute
+    is a quotient of it.
+    """
     found = unwrap(optimizer.iterations)
     return found if hasattr(found, "assign") else unwrap(innermost(optimizer)._iterations)
 
 
 def _rate(optimizer: keras.optimizers.Optimizer) -> object:
     inner = innermost(optimizer)
-    # A legacy optimizer creates the variable on first access; one that wraps a list of others has none.
-    return getattr(inner, "lr" if not KERAS_3 and hasattr(inner, "_hyper") else "_learning_rate", None)
+    # A legacy optimizer creates the variable on first access; one that wraps a list of others has
+    # none.
+    return getattr(
+        inner, "lr" if not KERAS_3 and hasattr(inner, "_hyper") else "_learning_rate", None
+    )
 
 
 def velocities(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
@@ -59,14 +68,21 @@ def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
         return list(inner.velocities())
     if isinstance(inner, keras.optimizers.SGD | keras.optimizers.RMSprop):
         return list(getattr(inner, "momentums", None) or getattr(inner, "_momentums", None) or [])
-    if not KERAS_3 and isinstance(inner, keras.optimizers.legacy.SGD | keras.optimizers.legacy.RMSprop):
+    if not KERAS_3 and isinstance(
+        inner, keras.optimizers.legacy.SGD | keras.optimizers.legacy.RMSprop
+    ):
         return [slots["momentum"] for slots in inner._slots.values() if "momentum" in slots]
     return []
 
 
-def create_rate_setter(rate: tf.Variable, velocities: list[tf.Variable]) -> Callable[[float, float], None]:
+def create_rate_setter(
+    rate: tf.Variable, velocities: list[tf.Variable]
+) -> Callable[[float, float], None]:
     """A compiled function that sets the rate, and multiplies velocities by a number."""
-    rates, moved = copies(rate), [copy for variable in velocities for copy in local_buffers(variable)]
+    rates, moved = (
+        copies(rate),
+        [copy for variable in velocities for copy in local_buffers(variable)],
+    )
 
     @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)] * 2)
     def move(value: tf.Tensor, factor: tf.Tensor) -> None:
@@ -76,4 +92,6 @@ def create_rate_setter(rate: tf.Variable, velocities: list[tf.Variable]) -> Call
             copy.assign(copy * tf.cast(factor, copy.dtype), read_value=False)
 
     compiled = move.get_concrete_function()
-    return lambda value, factor: compiled(tf.constant(value, tf.float32), tf.constant(factor, tf.float32))
+    return lambda value, factor: compiled(
+        tf.constant(value, tf.float32), tf.constant(factor, tf.float32)
+    )

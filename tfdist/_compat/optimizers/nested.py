@@ -25,4 +25,8 @@ def leaves(optimizer: keras.optimizers.Optimizer) -> list[keras.optimizers.Optim
 
 def nested(optimizer: keras.optimizers.Optimizer) -> list[keras.optimizers.Optimizer]:
     """An optimizer and all inside of it, the outermost first."""
-    return [] if optimizer is None else [optimizer, *(each for one in inside(optimizer) for each in nested(one))]
+    return (
+        []
+        if optimizer is None
+        else [optimizer, *(each for one in inside(optimizer) for each in nested(one))]
+    )

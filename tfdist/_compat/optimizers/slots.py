@@ -10,62 +10,128 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves, nested
-from tfdist._compat.variables import copies, fill, local_buffers, optimizer_variables, unwrap, variable_path
+from tfdist._compat.variables import (
+    copies,
+    fill,
+    local_buffers,
+    optimizer_variables,
+    unwrap,
+    variable_path,
+)
 from tfdist.errors import UnsupportedError
 
 # They divide their moments by 1 - beta^t, which is right only if t started with the moments.
-_BIAS_CORRECTED = ("Adam", "AdamW", "Adamax", "Nadam", "Lamb", "LAMB", "NovoGrad", "RectifiedAdam", "Yogi", "LazyAdam", "Muon")
+_BIAS_CORRECTED = (
+    "Adam",
+    "AdamW",
+    "Adamax",
+    "Nadam",
+    "Lamb",
+    "LAMB",
+    "NovoGrad",
+    "RectifiedAdam",
+    "Yogi",
+    "LazyAdam",
+    "Muon",
+)
 
 
 def index_of(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> int:
     """A variable's index in the list that an optimizer was built with."""
     try:
-        return int(optimizer._get_variable_index(variable) if KERAS_3 else optimizer._index_dict[optimizer._var_key(variable)])
+        return int(
+            optimizer._get_variable_index(variable)
+            if KERAS_3
+            else optimizer._index_dict[optimizer._var_key(variable)]
+        )
     except KeyError:
-        message = "The optimizer was built for other variables: create a new one for each model, and after adding layers."
-        raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=variable_path(variable)) from None
+        message = (
+            "The optimizer was built for other variables: create a new one for each model, and "
+            "after adding layers."
+        )
+        raise UnsupportedError(
+            message, optimizer=type(optimizer).__name__, variable=variable_path(variable)
+        ) from None
 
 
 def variable_keys(optimizer: keras.optimizers.Optimizer) -> list[Hashable]:
-    """The keys of the variables that an optimizer was built with, in order; empty before it is built."""
+    """The keys of the variables that an optimizer was built with, in order; empty before it is
+    built.
+    """
     name = "_trainable_variables_indices" if KERAS_3 else "_index_dict"
     return next((list(vars(each)[name]) for each in nested(optimizer) if vars(each).get(name)), [])
 
 
 def slots_of(optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
-    """Each slot of an optimizer and of those that it wraps, with its variable; under our strategy only."""
+    """Each slot of an optimizer and of those that it wraps, with its variable; under our strategy
+    only.
+    """
     inside = nested(optimizer)
     others = {number for each in inside for number in _unsharded_ids(each)}
     factors = {number: variable for each in inside for number, variable in _factors(each).items()}
-    created = [variable for variable in optimizer_variables(optimizer) if id(variable) not in others]
-    pairs = [(slot, factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))) for slot in created]
+    created = [
+        variable for variable in optimizer_variables(optimizer) if id(variable) not in others
+    ]
+    pairs = [
+        (slot, factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))) for slot in created
+    ]
     return [(slot, variable) for slot, variable in pairs if variable is not None]
 
 
 def _factors(optimizer: keras.optimizers.Optimizer) -> dict[int, tf.Variable]:
-    """The variable of each of Adafactor's factors, which Keras reveals only through the slot at the same index."""
-    variables = [getattr(unwrap(slot), "tfdist_slot_of", None) for slot in getattr(optimizer, "_v", None) or []]
-    factors = [zip(getattr(optimizer, name, None) or [], variables, strict=False) for name in ("_r", "_c")]
-    return {id(unwrap(slot)): variable for pairs in factors for slot, variable in pairs if slot is not None}
+    """The variable of each of Adafactor's factors, which Keras reveals only through the slot at the
+    same index.
+    """
+    variables = [
+        getattr(unwrap(slot), "tfdist_slot_of", None)
+        for slot in getattr(optimizer, "_v", None) or []
+    ]
+    factors = [
+        zip(getattr(optimizer, name, None) or [], variables, strict=False) for name in ("_r", "_c")
+    ]
+    return {
+        id(unwrap(slot)): variable
+        for pairs in factors
+        for slot, variable in pairs
+        if slot is not None
+    }
 
 
 def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses an unwrapped optimizer that has state whose variable is unknown."""
     known = _unsharded_ids(optimizer) | {id(slot) for slot, _ in slots_of(optimizer)}
-    others = [variable_path(each) for each in optimizer_variables(optimizer) if each.shape.rank and id(each) not in known]
+    others = [
+        variable_path(each)
+        for each in optimizer_variables(optimizer)
+        if each.shape.rank and id(each) not in known
+    ]
     if others:
-        message = "`shard_optimizer` cannot match optimizer state to its weight: create it with `add_variable_from_reference`."
+        message = (
+            "`shard_optimizer` cannot match optimizer state to its weight: create it with "
+            "`add_variable_from_reference`."
+        )
         raise UnsupportedError(message, optimizer=type(optimizer).__name__, variable=others[0])
 
 
 def accumulators_of(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
     """The variables in which an optimizer, or one inside it, accumulates gradients."""
-    ours = [slot for each in nested(optimizer) if hasattr(each, "accumulates") for slot in each.slots("accumulated")]
-    return ours + [unwrap(slot) for each in nested(optimizer) for slot in getattr(each, "_accumulated_gradients", None) or []]
+    ours = [
+        slot
+        for each in nested(optimizer)
+        if hasattr(each, "accumulates")
+        for slot in each.slots("accumulated")
+    ]
+    return ours + [
+        unwrap(slot)
+        for each in nested(optimizer)
+        for slot in getattr(each, "_accumulated_gradients", None) or []
+    ]
 
 
 def _unsharded_ids(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    """Weight averages and accumulated gradients change for all variables, whichever a rank updates."""
+    """Weight averages and accumulated gradients change for all variables, whichever a rank
+    updates.
+    """
     averages = getattr(optimizer, "_model_variables_moving_average", None) or []
     return {id(unwrap(variable)) for variable in (*averages, *accumulators_of(optimizer))}
 
@@ -75,32 +141,51 @@ def _moments(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     if not KERAS_3 and hasattr(inner, "_slots") and isinstance(inner._slots, dict):  # legacy
         return [slot for slots in inner._slots.values() for slot in slots.values()]
     others = _unsharded_ids(inner)
-    others |= {id(unwrap(getattr(inner, name, None))) for name in ("_iterations", "_learning_rate", "_current_learning_rate")}
+    others |= {
+        id(unwrap(getattr(inner, name, None)))
+        for name in ("_iterations", "_learning_rate", "_current_learning_rate")
+    }
     others |= {id(unwrap(getattr(inner, name))) for name in getattr(inner, "number_names", ())}
-    return [variable for variable in optimizer_variables(inner) if id(variable) not in others and variable.dtype.is_floating]
+    return [
+        variable
+        for variable in optimizer_variables(inner)
+        if id(variable) not in others and variable.dtype.is_floating
+    ]
 
 
 def reset_moments(
-    optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy, patterns: Sequence[str] | None, excluded: Sequence[str]
+    optimizer: keras.optimizers.Optimizer,
+    strategy: tf.distribute.Strategy,
+    patterns: Sequence[str] | None,
+    excluded: Sequence[str],
 ) -> list[str]:
-    """Resets moments, and returns their names; a reset of all also resets a step counter that is used for bias correction.
+    """Resets moments, and returns their names.
+
+    A reset of all also resets a step counter that is used for bias correction.
 
     Regular expressions on the names select them: `patterns`, or None for all, except `excluded`.
     """
     chosen = []
     with strategy.scope():
-        for owner, variable in [(each, variable) for each in leaves(optimizer) for variable in _moments(each)]:
+        for owner, variable in [
+            (each, variable) for each in leaves(optimizer) for variable in _moments(each)
+        ]:
             name = variable_path(variable)
             wanted = patterns is None or any(re.search(pattern, name) for pattern in patterns)
             if wanted and not any(re.search(pattern, name) for pattern in excluded):
-                initial = float(getattr(owner, "initial_accumulator_value", 0.0)) if "accumulator" in name else 0.0
+                initial = (
+                    float(getattr(owner, "initial_accumulator_value", 0.0))
+                    if "accumulator" in name
+                    else 0.0
+                )
                 for copy in local_buffers(variable):  # a rank may have some rows, or none
                     fill(copy, tf.zeros_like(copy.read_value()) + initial)
                 chosen.append(name)
         for inner in leaves(optimizer) if chosen and patterns is None else ():
             if _is_bias_corrected(inner):
                 unwrap(inner._iterations if KERAS_3 else inner.iterations).assign(0)
-            for copy in copies(unwrap(inner._u_product)) if hasattr(inner, "_u_product") else ():  # Nadam's running product
+            # Nadam's running product.
+            for copy in copies(unwrap(inner._u_product)) if hasattr(inner, "_u_product") else ():
                 copy.assign(1.0)
     return chosen
 
@@ -111,8 +196,9 @@ def check_resettable(optimizer: keras.optimizers.Optimizer) -> None:
         has_schedule = callable(getattr(inner, "_learning_rate", None))
         if has_schedule or (KERAS_3 and inner.use_ema):
             raise UnsupportedError(
-                "Resetting all moments also resets the step counter, which a LearningRateSchedule and `use_ema` depend on: "
-                "express the schedule as a callback and omit `use_ema`, or reset only some `slots`.",
+                "Resetting all moments also resets the step counter, which a "
+                "LearningRateSchedule and `use_ema` depend on: express the schedule as a "
+                "callback and omit `use_ema`, or reset only some `slots`.",
                 optimizer=type(inner).__name__,
                 **({"has_schedule": True} if has_schedule else {"use_ema": True}),
             )
@@ -127,7 +213,9 @@ class Slots:
 
     index_of = index_of
 
-    def load_own_variables(self: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]) -> None:
+    def load_own_variables(
+        self: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]
+    ) -> None:
         keras.optimizers.Optimizer.load_own_variables(self, with_added_slots(self, store))
 
     def add_slots(
@@ -140,17 +228,29 @@ class Slots:
     ) -> None:
         """Creates a slot of zeros for each variable, or `only` some; a `flat` one has one axis."""
         wanted = [True] * len(variables) if only is None else only
-        slots = [self._create_slot(v, name, flat) if is_wanted else None for v, is_wanted in zip(variables, wanted, strict=True)]
+        slots = [
+            self._create_slot(v, name, flat) if is_wanted else None
+            for v, is_wanted in zip(variables, wanted, strict=True)
+        ]
         # A function hides them from TensorFlow, which would track each variable twice.
         setattr(self, f"_slots_{name}", lambda: slots)
 
-    def _create_slot(self: keras.optimizers.Optimizer, variable: tf.Variable, name: str, flat: bool) -> tf.Variable:
+    def _create_slot(
+        self: keras.optimizers.Optimizer, variable: tf.Variable, name: str, flat: bool
+    ) -> tf.Variable:
         shape = [unwrap(variable).shape.num_elements()] if flat else unwrap(variable).shape
         if not KERAS_3:
-            return self.add_variable_from_reference(model_variable=variable, variable_name=name, shape=shape)
+            return self.add_variable_from_reference(
+                model_variable=variable, variable_name=name, shape=shape
+            )
         if not flat:
             return self.add_variable_from_reference(variable, name)
-        return self.add_variable(tuple(shape), "zeros", variable.dtype, name=f"{variable_path(variable).replace('/', '_')}_{name}")
+        return self.add_variable(
+            tuple(shape),
+            "zeros",
+            variable.dtype,
+            name=f"{variable_path(variable).replace('/', '_')}_{name}",
+        )
 
     def slot(self: keras.optimizers.Optimizer, name: str, variable: tf.Variable) -> tf.Variable:
         """The slot of this name for a variable."""
@@ -173,17 +273,29 @@ class Slots:
     def add_zeros(self: keras.optimizers.Optimizer, shape: Sequence[int], name: str) -> tf.Variable:
         """Creates a float32 variable of zeros that belongs to no single weight."""
         if KERAS_3:
-            return self.add_variable(tuple(shape), "zeros", "float32", "only_first_replica", name=name)
+            return self.add_variable(
+                tuple(shape), "zeros", "float32", "only_first_replica", name=name
+            )
         return self.add_variable(tuple(shape), tf.float32, "zeros", name)
 
 
 def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    """The ids of the slots that 0.1.0 did not save, also of inner optimizers: `slots_since_1_0`, which may restart at 0."""
-    return {id(slot) for each in nested(optimizer) for name in getattr(each, "slots_since_1_0", ()) for slot in each.slots(name)}
+    """The ids of the slots that 0.1.0 did not save, also of inner optimizers: `slots_since_1_0`,
+    which may restart at 0.
+    """
+    return {
+        id(slot)
+        for each in nested(optimizer)
+        for name in getattr(each, "slots_since_1_0", ())
+        for slot in each.slots(name)
+    }
 
 
-def with_added_slots(optimizer: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]) -> Mapping[str, np.ndarray]:
-    """What Keras has saved of an optimizer, with zeros for the slots that 0.1.0 did not have; any other store as it is.
+def with_added_slots(
+    optimizer: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]
+) -> Mapping[str, np.ndarray]:
+    """What Keras has saved of an optimizer, with zeros for the slots that 0.1.0 did not have; any
+    other store as it is.
 
     Keras loads by position, and skips the whole state if the number of variables differs.
     """
@@ -191,5 +303,8 @@ def with_added_slots(optimizer: keras.optimizers.Optimizer, store: Mapping[str, 
     if not added or len(store.keys()) != len(variables) - len(added):
         return store
     saved = (store[str(index)] for index in range(len(store.keys())))
-    values = (np.zeros(each.shape, each.dtype.as_numpy_dtype) if id(each) in added else next(saved) for each in variables)
+    values = (
+        np.zeros(each.shape, each.dtype.as_numpy_dtype) if id(each) in added else next(saved)
+        for each in variables
+    )
     return {str(index): value for index, value in enumerate(values)}

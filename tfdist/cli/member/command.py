@@ -16,12 +16,28 @@ from tfdist.errors import InvalidArgumentError
 
 
 def member(
-    argv: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments.")],
-    peers: Annotated[str, typer.Option(help="All voting members, such as a:7000,b:7000,c:7000; the same on every host.")],
+    argv: Annotated[
+        list[str],
+        typer.Argument(metavar="SCRIPT [ARGUMENTS]...", help="The script and its arguments."),
+    ],
+    peers: Annotated[
+        str,
+        typer.Option(
+            help="All voting members, such as a:7000,b:7000,c:7000; the same on every host."
+        ),
+    ],
     address: Annotated[
-        str, typer.Option(help="This member's host:port; it votes only if listed in --peers. Default: detected from --peers.")
+        str,
+        typer.Option(
+            help=(
+                "This member's host:port; it votes only if listed in --peers. Default: detected "
+                "from --peers."
+            )
+        ),
     ] = "",
-    min_ranks: Annotated[int, typer.Option("--min-np", min=0, help="Minimum number of workers; 0 means a majority.")] = 0,
+    min_ranks: Annotated[
+        int, typer.Option("--min-np", min=0, help="Minimum number of workers; 0 means a majority.")
+    ] = 0,
 ) -> None:
     """Train with other machines that run the same command; any one of them may fail.
 
@@ -31,8 +47,13 @@ def member(
         addresses = parse_peers(peers)
         own = address or find_own(addresses)
         if not secret(os.environ):
-            raise InvalidArgumentError(f"Members must share a key, or anybody could join: set {KEY} to the same secret on each.")
-        code = _run(own, addresses, min_ranks or len(addresses) // 2 + 1, script_argv(argv, sys.executable))
+            raise InvalidArgumentError(
+                f"Members must share a key, or anybody could join: set {KEY} to the same secret "
+                "on each."
+            )
+        code = _run(
+            own, addresses, min_ranks or len(addresses) // 2 + 1, script_argv(argv, sys.executable)
+        )
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     sys.exit(code if code >= 0 else 128 - code)
@@ -43,10 +64,16 @@ def _run(address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
         from tfdist.cli.member.log import Log
         from tfdist.cli.member.member import Member
     except ImportError as error:
-        raise typer.BadParameter(f"Members need pysyncobj and cryptography: pip install 'tfdist[member]' ({error}).") from error
-    folder = pathlib.Path(os.environ.get("XDG_STATE_HOME", "~/.local/state")).expanduser() / "tfdist"
+        raise typer.BadParameter(
+            f"Members need pysyncobj and cryptography: pip install 'tfdist[member]' ({error})."
+        ) from error
+    folder = (
+        pathlib.Path(os.environ.get("XDG_STATE_HOME", "~/.local/state")).expanduser() / "tfdist"
+    )
     job = zlib.crc32(" ".join(sorted(peers)).encode())
-    log = Log(address, peers, secret(os.environ), folder / f"{address.replace(':', '-')}-{job:x}.log")
+    log = Log(
+        address, peers, secret(os.environ), folder / f"{address.replace(':', '-')}-{job:x}.log"
+    )
     try:
         return Member(log, address, peers, min_ranks, argv).run()
     finally:
@@ -56,9 +83,15 @@ def _run(address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
 def parse_peers(text: str) -> tuple[str, ...]:
     """Parses and checks `--peers`."""
     peers = tuple(filter(None, text.split(",")))
-    wrong = [peer for peer in peers if not (peer.rpartition(":")[0] and peer.rpartition(":")[2].isdecimal())]
+    wrong = [
+        peer
+        for peer in peers
+        if not (peer.rpartition(":")[0] and peer.rpartition(":")[2].isdecimal())
+    ]
     if wrong or len(set(peers)) < max(len(peers), 1):
-        raise InvalidArgumentError("Each member in --peers needs a distinct address, as host:port.", peers=text)
+        raise InvalidArgumentError(
+            "Each member in --peers needs a distinct address, as host:port.", peers=text
+        )
     return peers
 
 
@@ -66,7 +99,11 @@ def find_own(peers: Sequence[str]) -> str:
     """The peer whose host is this machine."""
     local = [peer for peer in peers if _is_local(peer.rpartition(":")[0])]
     if len(local) != 1:
-        raise InvalidArgumentError("Cannot tell which peer this machine is: pass --address.", peers=peers, local_peers=local)
+        raise InvalidArgumentError(
+            "Cannot tell which peer this machine is: pass --address.",
+            peers=peers,
+            local_peers=local,
+        )
     return local[0]
 
 

@@ -22,15 +22,23 @@ _HEARTBEAT_S, _SILENCE_S = 0.5, 3.0
 class Connection:
     """Length-prefixed messages under AES-GCM, with heartbeats; no method blocks.
 
-    Its key derives from the handshake's `hello`, which has a random part. The client numbers its messages with even nonces and the
-    server with odd ones, so none can be replayed or reflected.
+    Its key derives from the handshake's `hello`, which has a random part. The client numbers its
+    messages with even nonces and the server with odd ones, so none can be replayed or reflected.
     """
 
-    def __init__(self, connection: socket.socket, key: bytes, hello: bytes, *, is_server: bool) -> None:
+    def __init__(
+        self, connection: socket.socket, key: bytes, hello: bytes, *, is_server: bool
+    ) -> None:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket, self._cipher = connection, AESGCM(hmac.digest(key, b"session" + hello, "sha256"))
-        self._sent, self._received = itertools.count(int(is_server), 2), itertools.count(int(not is_server), 2)
+        self.socket, self._cipher = (
+            connection,
+            AESGCM(hmac.digest(key, b"session" + hello, "sha256")),
+        )
+        self._sent, self._received = (
+            itertools.count(int(is_server), 2),
+            itertools.count(int(not is_server), 2),
+        )
         self._outgoing, self._incoming = bytearray(), bytearray()
         self._sent_s = self._received_s = time.monotonic()
 
@@ -44,7 +52,9 @@ class Connection:
         return True
 
     def poll(self) -> Iterator[bytes]:
-        """Yields the messages that have arrived, then sends; raises `OSError` if the peer is gone, silent or garbled."""
+        """Yields the messages that have arrived, then sends; raises `OSError` if the peer is gone,
+        silent or garbled.
+        """
         now_s = time.monotonic()
         with contextlib.suppress(BlockingIOError):
             if not (part := self.socket.recv(2**16)):
@@ -61,9 +71,13 @@ class Connection:
                 del self._outgoing[: self.socket.send(self._outgoing)]
 
     def _next_message(self) -> bytes | None:
-        length = _LENGTH.unpack_from(self._incoming)[0] if len(self._incoming) >= _LENGTH.size else 0
+        length = (
+            _LENGTH.unpack_from(self._incoming)[0] if len(self._incoming) >= _LENGTH.size else 0
+        )
         if length > MAX_BYTES:
-            raise CommunicationError(f"A member's message must not exceed {MAX_BYTES} bytes.", length=length)
+            raise CommunicationError(
+                f"A member's message must not exceed {MAX_BYTES} bytes.", length=length
+            )
         if len(self._incoming) < (end := _LENGTH.size + length):
             return None
         encrypted = bytes(self._incoming[_LENGTH.size : end])
@@ -71,4 +85,6 @@ class Connection:
         try:
             return self._cipher.decrypt(next(self._received).to_bytes(12, "big"), encrypted, None)
         except InvalidTag as error:
-            raise CommunicationError("A member's message was modified or replayed in transit.") from error
+            raise CommunicationError(
+                "A member's message was modified or replayed in transit."
+            ) from error

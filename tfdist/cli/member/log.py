@@ -34,13 +34,17 @@ class Log(SyncObj):
             journalFile=str(file) if votes else None, logCompactionMinEntries=_NEVER, logCompactionMinTime=_NEVER,
             leaderFallbackTimeout=2.0, autoTickPeriod=0.02,
         )  # fmt: skip
-        logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # it logs tracebacks for what it retries
+        # It logs tracebacks for what it retries.
+        logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
         try:
             transport = MemberTransport(address if votes else "", others, key)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            raise OSError(f"The port of {address} is in use, by another program or because this member already runs.") from error
+            raise OSError(
+                f"The port of {address} is in use, by another program or because this member "
+                "already runs."
+            ) from error
         self.roster = Roster()
         super().__init__(address if votes else None, others, settings, transport=transport)
         self.addOnTickCallback(transport.poll)

@@ -11,7 +11,16 @@ from collections.abc import Sequence
 from tfdist.cli.member.log import Log
 from tfdist.cli.rank import kill_with_parent
 from tfdist.cli.workers import end_processes, worker_environ
-from tfdist.cluster.launch import JOINED, LEFT_OUT, LOCAL_SLOT, MIN_RANKS, NOBODY_LEFT, SILENCE, STATE_REFUSED, TOO_FEW
+from tfdist.cluster.launch import (
+    JOINED,
+    LEFT_OUT,
+    LOCAL_SLOT,
+    MIN_RANKS,
+    NOBODY_LEFT,
+    SILENCE,
+    STATE_REFUSED,
+    TOO_FEW,
+)
 from tfdist.comm.backends.tcp.ports import free_ports
 
 _log = logging.getLogger(__name__)
@@ -39,8 +48,16 @@ class Member:
     With fewer than `min_ranks` workers, training stops until there are more.
     """
 
-    def __init__(self, log: Log, address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]) -> None:
-        self._log, self._address, self._peers, self._min_ranks, self._argv = log, address, peers, min_ranks, list(argv)
+    def __init__(
+        self, log: Log, address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
+    ) -> None:
+        self._log, self._address, self._peers, self._min_ranks, self._argv = (
+            log,
+            address,
+            peers,
+            min_ranks,
+            list(argv),
+        )
         self._roster = log.roster
         self._run = 0  # the last run that it took part in
         self._refused_run = 0  # the last run that could not send its state
@@ -60,12 +77,17 @@ class Member:
                 return 0
             self._log.change("leave", self._address)
             if code == STATE_REFUSED and is_joining:
-                _log.warning("No worker can join this run, since a callback's state cannot be sent: waiting for the run to end.")
+                _log.warning(
+                    "No worker can join this run, since a callback's state cannot be sent: "
+                    "waiting for the run to end."
+                )
                 self._refused_run = self._run
                 continue
             if 0 < code < 128 and code not in _RETRY_CODES:
                 return code
-            _log.warning("Starting a new worker in %g s, since this one ended with code %d.", backoff_s, code)
+            _log.warning(
+                "Starting a new worker in %g s, since this one ended with code %d.", backoff_s, code
+            )
             time.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
         return 0
@@ -74,13 +96,20 @@ class Member:
         start_s = logged_s = time.monotonic()
         while not self._log.has_majority:
             if time.monotonic() - start_s > _MAJORITY_TIMEOUT_S:
-                raise TimeoutError(f"No majority within {_MAJORITY_TIMEOUT_S:g} s. {self._describe_peers()}")
+                raise TimeoutError(
+                    f"No majority within {_MAJORITY_TIMEOUT_S:g} s. {self._describe_peers()}"
+                )
             logged_s = self._log_waiting(logged_s)
             time.sleep(_PAUSE_S)
 
     def _describe_peers(self) -> str:
-        reachable = [peer for peer in self._peers if peer == self._address or self._log.is_reachable(peer)]
-        return f"Members need the same --peers and key. Reachable: {', '.join(reachable) or 'none'} of {', '.join(self._peers)}."
+        reachable = [
+            peer for peer in self._peers if peer == self._address or self._log.is_reachable(peer)
+        ]
+        return (
+            f"Members need the same --peers and key. Reachable: {', '.join(reachable) or 'none'} "
+            f"of {', '.join(self._peers)}."
+        )
 
     def _log_waiting(self, logged_s: float) -> float:
         """Logs periodically that this member is waiting; returns the time of the last message."""
@@ -90,7 +119,10 @@ class Member:
         return time.monotonic()
 
     def _offer_worker(self) -> tuple[str, int] | None:
-        """Offers a worker and waits until it can start; returns its address and task index, or None if training is over."""
+        """Offers a worker and waits until it can start.
+
+        Returns its address and task index, or None if training is over.
+        """
         offered, since_s, logged_s = "", 0.0, time.monotonic()
         while not self._run or self._roster.ended < self._run:
             now_s, run = time.monotonic(), self._roster.run
@@ -114,18 +146,33 @@ class Member:
 
     def _founders(self, waited_s: float) -> list[str]:
         """The members to start a run with: all, or after a while enough of them."""
-        ready = sorted(member for member in self._roster.offered if member == self._address or self._log.is_reachable(member))
-        is_enough = set(self._peers) <= set(ready) or (waited_s > _GATHER_S and len(ready) >= self._min_ranks)
+        ready = sorted(
+            member
+            for member in self._roster.offered
+            if member == self._address or self._log.is_reachable(member)
+        )
+        is_enough = set(self._peers) <= set(ready) or (
+            waited_s > _GATHER_S and len(ready) >= self._min_ranks
+        )
         return ready if is_enough else []
 
     def _train(self, address: str, index: int) -> int:
-        """Runs a worker until it exits, or the others start a run without it; returns its exit code."""
+        """Runs a worker until it exits, or the others start a run without it.
+
+        Returns its exit code.
+        """
         founders = self._roster.founders
-        variables = worker_environ(self._roster.addresses[: max(founders, index + 1)], index, is_joining=index >= founders)
+        variables = worker_environ(
+            self._roster.addresses[: max(founders, index + 1)], index, is_joining=index >= founders
+        )
         variables |= {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
         host = self._address.rpartition(":")[0] + ":"
         neighbors = sorted(peer for peer in {*self._peers, self._address} if peer.startswith(host))
-        slot = "0/1" if "CUDA_VISIBLE_DEVICES" in os.environ else f"{neighbors.index(self._address)}/{len(neighbors)}"
+        slot = (
+            "0/1"
+            if "CUDA_VISIBLE_DEVICES" in os.environ
+            else f"{neighbors.index(self._address)}/{len(neighbors)}"
+        )
         variables[LOCAL_SLOT] = os.environ.get(LOCAL_SLOT) or slot
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
@@ -139,7 +186,8 @@ class Member:
                 if self._log.has_majority:
                     seen_s = time.monotonic()
                 is_left_out = self._roster.run != self._run or time.monotonic() - seen_s > _SAVING_S
-                # The others also leave when training has finished; then this worker may still be saving.
+                # The others also leave when training has finished; then this worker may still be
+                # saving.
                 if is_left_out and self._roster.ended < self._run:
                     _log.warning("The others continue without this member: stopping its worker.")
                     end_processes([process], 0)

@@ -1,7 +1,8 @@
 """Raft's messages as JSON.
 
-PySyncObj keeps commands as pickles. They stay on their member: a command travels as the name and arguments of a roster's method,
-from which the receiver makes its own. Snapshots are refused, since the log is never compacted.
+PySyncObj keeps commands as pickles. They stay on their member: a command travels as the name and
+arguments of a roster's method, from which the receiver makes its own. Snapshots are refused, since
+the log is never compacted.
 """
 
 import json
@@ -22,7 +23,10 @@ _NUMBERS = {
 
 def encode(message: Message) -> bytes:
     """A message of this member's PySyncObj; its only bytes are commands."""
-    return json.dumps(message, default=lambda command: pickle.loads(command[1:])[1] if command[:1] == _CALL else None).encode()
+    return json.dumps(
+        message,
+        default=lambda command: pickle.loads(command[1:])[1] if command[:1] == _CALL else None,
+    ).encode()
 
 
 def decode(data: bytes) -> Message:
@@ -30,7 +34,9 @@ def decode(data: bytes) -> Message:
     try:
         return {name: _field(name, value) for name, value in json.loads(data).items()}
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
-        raise CommunicationError("A member's message must be a JSON object with Raft's fields.", start=data[:32]) from error
+        raise CommunicationError(
+            "A member's message must be a JSON object with Raft's fields.", start=data[:32]
+        ) from error
 
 
 def _field(name: str, value: object) -> object:
@@ -40,10 +46,15 @@ def _field(name: str, value: object) -> object:
         case "command", _:
             return _command(value)
         case "entries", list(entries):
-            return [(_command(call), _field("log_idx", index), _field("term", term)) for call, index, term in entries]
+            return [
+                (_command(call), _field("log_idx", index), _field("term", term))
+                for call, index, term in entries
+            ]
         case _, int(number) if name in _NUMBERS and 0 <= number < 2**63:
             return number
-    raise CommunicationError("A member's message has an unknown field.", field=reprlib.repr((name, value)))
+    raise CommunicationError(
+        "A member's message has an unknown field.", field=reprlib.repr((name, value))
+    )
 
 
 def _command(call: object) -> bytes:
@@ -52,7 +63,9 @@ def _command(call: object) -> bytes:
     if isinstance(call, list) and _is_change(call):
         if len(command := _CALL + pickle.dumps((_METHOD, tuple(call)), 2)) < _MAX_COMMAND_BYTES:
             return command
-    raise CommunicationError("A command must be a change of the roster.", command=reprlib.repr(call))
+    raise CommunicationError(
+        "A command must be a change of the roster.", command=reprlib.repr(call)
+    )
 
 
 def _is_change(call: list[object]) -> bool:

@@ -4,7 +4,9 @@ from collections.abc import Callable, Iterable
 
 
 class Roster:
-    """The workers of a job. Changes are deterministic, and their method names are stored in the Raft journal.
+    """The workers of a job.
+
+    Changes are deterministic, and their method names are stored in the Raft journal.
 
     ```
     members offer workers        until all have, or enough of them
@@ -15,7 +17,8 @@ class Roster:
     Attributes:
         run: The number of this run, from 1.
         offered: The address of each member's worker, while they wait for the run to start.
-        addresses: All current and former workers of the run, in order of arrival; empty before it starts.
+        addresses: All current and former workers of the run, in order of arrival; empty before it
+            starts.
         founders: How many of them started together.
         ended: The last run that has finished.
     """
@@ -43,7 +46,9 @@ class Roster:
     def begin(self, run: int, members: Iterable[str]) -> None:
         """Starts a run with the workers of these members; idempotent."""
         if run == self.run and not self.founders:
-            self._owners = {self.offered[member]: member for member in members if member in self.offered}
+            self._owners = {
+                self.offered[member]: member for member in members if member in self.offered
+            }
             self.addresses, self.offered = list(self._owners), {}
             self.founders = len(self.addresses)
 
@@ -54,7 +59,9 @@ class Roster:
 
     def leave(self, member: str) -> None:
         """Records that a member's worker has exited."""
-        self._owners = {address: owner for address, owner in self._owners.items() if owner != member}
+        self._owners = {
+            address: owner for address, owner in self._owners.items() if owner != member
+        }
 
     def end(self, run: int) -> None:
         """Records that a run has finished, so no further one is needed."""

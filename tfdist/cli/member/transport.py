@@ -1,4 +1,6 @@
-"""Carries Raft's messages in place of PySyncObj's own transport, which unpickles what it receives."""
+"""Carries Raft's messages in place of PySyncObj's own transport, which unpickles what it
+receives.
+"""
 
 import collections
 import contextlib
@@ -26,22 +28,32 @@ _CONNECT_S, _RETRY_S = 2.0, 0.5
 
 
 class MemberTransport(Transport):
-    """A voting member connects to those with lower addresses; one without a vote, whose `address` is empty, to all.
+    """A voting member connects to those with lower addresses; one without a vote, whose `address`
+    is empty, to all.
 
     Other threads only shake hands. All else happens in `poll`, on PySyncObj's thread.
     """
 
     def __init__(self, address: str, others: Sequence[str], key: str) -> None:
         super().__init__(None, None, None)
-        self._address, self._key = address, hashlib.pbkdf2_hmac("sha256", key.encode(), b"tfdist member", 100_000)
+        self._address, self._key = (
+            address,
+            hashlib.pbkdf2_hmac("sha256", key.encode(), b"tfdist member", 100_000),
+        )
         self._callers = {_route(other, address): other for other in ("", *others)}
         self._connections: dict[Node, Connection] = {}
         self._new: collections.deque[tuple[Node, Connection]] = collections.deque()
         self._closed, self._lock = threading.Event(), threading.Lock()
-        self._listener = Listener(bind(0, [address], has_key=True), self._greet, self._admit) if address else None
+        self._listener = (
+            Listener(bind(0, [address], has_key=True), self._greet, self._admit)
+            if address
+            else None
+        )
         for other in others:
             if not address or other < address:
-                threading.Thread(target=self._keep_connected, args=(other,), daemon=True, name="tfdist-member").start()
+                threading.Thread(
+                    target=self._keep_connected, args=(other,), daemon=True, name="tfdist-member"
+                ).start()
 
     def send(self, node: Node, message: Message) -> bool:
         return node in self._connections and self._connections[node].send(encode(message))
@@ -52,7 +64,9 @@ class MemberTransport(Transport):
             node, connection = self._new.popleft()
             self._drop(node)  # it may have restarted
             self._connections[node] = connection
-            (self._onNodeConnected if isinstance(node, TCPNode) else self._onReadonlyNodeConnected)(node)
+            (self._onNodeConnected if isinstance(node, TCPNode) else self._onReadonlyNodeConnected)(
+                node
+            )
         for node, connection in list(self._connections.items()):
             try:
                 for data in connection.poll():
@@ -70,7 +84,9 @@ class MemberTransport(Transport):
             connection.socket.close()
 
     def connect(self, other: str) -> Connection:
-        """Connects to a voting member; raises `OSError` if it does not answer, or has another key."""
+        """Connects to a voting member; raises `OSError` if it does not answer, or has another
+        key.
+        """
         hello = _route(self._address, other) + os.urandom(_RANDOM_BYTES)
         with socket.create_connection(split_address(other), _CONNECT_S) as connection:
             if not call(connection, hello, self._key):
@@ -84,12 +100,16 @@ class MemberTransport(Transport):
                 if connection is None or connection.socket.fileno() < 0:
                     connection = self.connect(other)
                     with self._lock:
-                        connection.socket.close() if self._closed.is_set() else self._new.append((TCPNode(other), connection))
+                        connection.socket.close() if self._closed.is_set() else self._new.append(
+                            (TCPNode(other), connection)
+                        )
             self._closed.wait(_RETRY_S)
 
     def _greet(self, connection: socket.socket) -> ServerHandshake:
         size = _ROUTE_BYTES + _RANDOM_BYTES
-        return ServerHandshake(connection, self._key, size, lambda hello: hello[:_ROUTE_BYTES] in self._callers)
+        return ServerHandshake(
+            connection, self._key, size, lambda hello: hello[:_ROUTE_BYTES] in self._callers
+        )
 
     def _admit(self, connection: socket.socket, hello: bytes) -> None:
         caller = self._callers[hello[:_ROUTE_BYTES]]
@@ -99,7 +119,11 @@ class MemberTransport(Transport):
     def _drop(self, node: Node) -> None:
         if connection := self._connections.pop(node, None):
             connection.socket.close()
-            (self._onNodeDisconnected if isinstance(node, TCPNode) else self._onReadonlyNodeDisconnected)(node)
+            (
+                self._onNodeDisconnected
+                if isinstance(node, TCPNode)
+                else self._onReadonlyNodeDisconnected
+            )(node)
 
 
 def _route(client: str, server: str) -> bytes:

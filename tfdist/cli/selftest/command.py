@@ -28,30 +28,55 @@ def selftest(
     processes: Annotated[
         int,
         typer.Option(
-            "-np", "-n", "--processes", min=0, help="Number of processes; 0 means one per slot of -H, or one without hosts."
+            "-np",
+            "-n",
+            "--processes",
+            min=0,
+            help="Number of processes; 0 means one per slot of -H, or one without hosts.",
         ),
     ] = 0,
     hosts: Annotated[
         list[str] | None,
-        typer.Option("-H", "--hosts", help="Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: this host."),
+        typer.Option(
+            "-H",
+            "--hosts",
+            help="Hosts with passwordless SSH, such as a,b or a:2,b:2. Default: this host.",
+        ),
     ] = None,
-    launcher: Annotated[str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")] = "auto",
-    interface: Annotated[str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")] = "",
-    ssh_port: Annotated[int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")] = 0,
-    only: Annotated[str, typer.Option(help=f"Comma-separated checks to run: {', '.join(CHECKS)}. Default: all.")] = "",
-    report: Annotated[pathlib.Path, typer.Option(help="Path of the JSON report.")] = pathlib.Path("tfdist-selftest.json"),
-    timeout_s: Annotated[float, typer.Option(min=1, help="Time limit for all checks, in seconds.")] = 900.0,
+    launcher: Annotated[
+        str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")
+    ] = "auto",
+    interface: Annotated[
+        str, typer.Option(help="Network interface between hosts, such as eth0. Default: automatic.")
+    ] = "",
+    ssh_port: Annotated[
+        int, typer.Option(min=0, help="SSH port of the hosts; 0 uses your SSH configuration.")
+    ] = 0,
+    only: Annotated[
+        str, typer.Option(help=f"Comma-separated checks to run: {', '.join(CHECKS)}. Default: all.")
+    ] = "",
+    report: Annotated[pathlib.Path, typer.Option(help="Path of the JSON report.")] = pathlib.Path(
+        "tfdist-selftest.json"
+    ),
+    timeout_s: Annotated[
+        float, typer.Option(min=1, help="Time limit for all checks, in seconds.")
+    ] = 900.0,
 ) -> None:
-    """Compare each main feature with one process on your devices, and measure all-reduce bandwidth and scaling.
+    """Compare each main feature with one process on your devices, and measure all-reduce bandwidth
+    and scaling.
 
     Exits with code 1 if a check fails. Attach the report when you file a bug.
     """
     checks = [name.strip() for name in only.split(",") if name.strip()] or list(CHECKS)
     if unknown := sorted(set(checks) - set(CHECKS)):
-        raise typer.BadParameter(f"--only takes {', '.join(CHECKS)}. Received: {', '.join(unknown)}.")
+        raise typer.BadParameter(
+            f"--only takes {', '.join(CHECKS)}. Received: {', '.join(unknown)}."
+        )
     try:
         names = read_hosts(hosts)
-        job = Job(processes, names, ("-m", "tfdist.cli.selftest.rank", *checks), interface, ssh_port)
+        job = Job(
+            processes, names, ("-m", "tfdist.cli.selftest.rank", *checks), interface, ssh_port
+        )
         chosen = choose(job, launcher)
         report.touch()
     except (OSError, ValueError) as error:
@@ -59,21 +84,38 @@ def selftest(
     console = rich.console.Console(soft_wrap=True, highlight=False)
 
     def show(result: Result) -> None:
-        console.print(f"[{_COLORS[result.status]}]{result.status:9}[/]{result.name:17}{rich.markup.escape(result.detail)}")
+        console.print(
+            f"[{_COLORS[result.status]}]{result.status:9}[/]{result.name:17}{rich.markup.escape(result.detail)}"
+        )
 
     with console.status(f"Running {len(checks)} checks ..."):
         results, log = _run(job, chosen, checks, timeout_s, show)
-    facts = {"python": platform.python_version(), "packages": read_packages(), "launcher": chosen, "processes": job.size}
-    report.write_text(json.dumps({**facts, "results": [result._asdict() for result in results], "log": log}, indent=1) + "\n")
+    facts = {
+        "python": platform.python_version(),
+        "packages": read_packages(),
+        "launcher": chosen,
+        "processes": job.size,
+    }
+    report.write_text(
+        json.dumps(
+            {**facts, "results": [result._asdict() for result in results], "log": log}, indent=1
+        )
+        + "\n"
+    )
     failures = sum(result.status == "failed" for result in results)
-    console.print(f"{failures or 'None'} of the checks failed. The report is in {rich.markup.escape(str(report))}.")
+    console.print(
+        f"{failures or 'None'} of the checks failed. The report is in "
+        f"{rich.markup.escape(str(report))}."
+    )
     raise typer.Exit(int(bool(failures)))
 
 
 def _run(
     job: Job, launcher: str, checks: Sequence[str], timeout_s: float, show: Callable[[Result], None]
 ) -> tuple[list[Result], list[str]]:
-    """The results, with a failure for a job that did not finish, and the end of its other output."""
+    """The results, with a failure for a job that did not finish, and the end of its other
+    output.
+    """
     argv, variables = job_command(job, launcher)
     results, log = list[Result](), list[str]()
     try:
@@ -100,7 +142,16 @@ def _run(
     timer.cancel()
     missing = [name for name in checks if name not in {result.name for result in results}]
     if missing or process.returncode:
-        last = next((line for line in reversed(log) if "Error" in line), f"no error was printed; the limit was {timeout_s:g} s")
-        results.append(Result(missing[0] if missing else "exit", "failed", f"the job ended with code {process.returncode}: {last}"))
+        last = next(
+            (line for line in reversed(log) if "Error" in line),
+            f"no error was printed; the limit was {timeout_s:g} s",
+        )
+        results.append(
+            Result(
+                missing[0] if missing else "exit",
+                "failed",
+                f"the job ended with code {process.returncode}: {last}",
+            )
+        )
         show(results[-1])
     return results, log[-_LOG_LINES:]

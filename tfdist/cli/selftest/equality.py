@@ -1,4 +1,6 @@
-"""Trains a small model with one feature, and compares its weights with those of plain Keras on one device."""
+"""Trains a small model with one feature, and compares its weights with those of plain Keras on one
+device.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -17,9 +19,13 @@ _WIDTH, _SHARD, _STEPS = 160, 4, 4
 
 
 class Case(NamedTuple):
-    """A feature; `tolerance` bounds the distance between the two results, relative to how far training has moved the weights."""
+    """A feature; `tolerance` bounds the distance between the two results, relative to how far
+    training has moved the weights.
+    """
 
-    optimizer: Callable[[], keras.optimizers.Optimizer] = lambda: keras.optimizers.SGD(0.05, momentum=0.9)
+    optimizer: Callable[[], keras.optimizers.Optimizer] = lambda: keras.optimizers.SGD(
+        0.05, momentum=0.9
+    )
     tolerance: float = 1e-4
     compression: str = "none"
     shard_optimizer: bool = False
@@ -31,7 +37,9 @@ CASES = {
     "plain": Case(),
     "xla": Case(jit_compile=True),
     "mixed-precision": Case(
-        lambda: LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=1024.0), 2e-2, dtype="mixed_float16"
+        lambda: LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=1024.0),
+        2e-2,
+        dtype="mixed_float16",
     ),
     "compression": Case(tolerance=1e-2, compression="fp16"),
     "sharding": Case(shard_optimizer=True),
@@ -45,22 +53,37 @@ def check(name: str, job: HierarchicalStrategy) -> Result:
     """All ranks must call it."""
     case, replicas = CASES[name], job.topology.num_replicas
     if case.compression != "none" and job.topology.num_hosts == 1:
-        return Result(name, "skipped", "only traffic between hosts is compressed: pass -H with two hosts")
+        return Result(
+            name, "skipped", "only traffic between hosts is compressed: pass -H with two hosts"
+        )
     if case.shard_optimizer and job.size == 1:
         return Result(name, "skipped", "the optimizer is sharded over processes: pass -np 2")
-    strategy = HierarchicalStrategy(compression=case.compression, shard_optimizer=case.shard_optimizer)
+    strategy = HierarchicalStrategy(
+        compression=case.compression, shard_optimizer=case.shard_optimizer
+    )
     data = _samples(name, replicas)
     expected = _train(case._replace(jit_compile=False), data, replicas, one_device(job))
     found = _train(case, data, replicas, strategy)
     error = float(np.linalg.norm(found - expected, axis=1).max() / np.linalg.norm(expected))
-    worst = float(strategy.extended.group.all_gather_stacked(np.array(np.nan_to_num(error, nan=np.inf))).max())
-    detail = f"the weights of all {replicas} replicas are within {worst:.1e} of one process's; allowed: {case.tolerance:.0e}"
+    worst = float(
+        strategy.extended.group.all_gather_stacked(np.array(np.nan_to_num(error, nan=np.inf))).max()
+    )
+    detail = (
+        f"the weights of all {replicas} replicas are within {worst:.1e} of one process's; "
+        f"allowed: {case.tolerance:.0e}"
+    )
     return Result(name, "passed" if worst <= case.tolerance else "failed", detail)
 
 
 def one_device(job: HierarchicalStrategy) -> tf.distribute.Strategy:
-    """Plain Keras; one of several processes may train alone only under a local strategy, which has nothing to reduce."""
-    return tf.distribute.get_strategy() if job.size == 1 else HierarchicalStrategy(job.devices[:1], communicator="local")
+    """Plain Keras; one of several processes may train alone only under a local strategy, which has
+    nothing to reduce.
+    """
+    return (
+        tf.distribute.get_strategy()
+        if job.size == 1
+        else HierarchicalStrategy(job.devices[:1], communicator="local")
+    )
 
 
 def _samples(name: str, replicas: int) -> tuple[np.ndarray, np.ndarray]:
@@ -68,27 +91,41 @@ def _samples(name: str, replicas: int) -> tuple[np.ndarray, np.ndarray]:
     random, count = np.random.default_rng(0), _STEPS * _SHARD * replicas + 1
     samples = random.normal(size=(count, 2 * _WIDTH)).astype("float32")
     if name == "dgc":  # it equals one process where all ranks select the same elements
-        samples = np.tile(samples[: _STEPS * _SHARD].reshape(_STEPS, _SHARD, -1), (1, replicas, 1)).reshape(count - 1, -1)
+        samples = np.tile(
+            samples[: _STEPS * _SHARD].reshape(_STEPS, _SHARD, -1), (1, replicas, 1)
+        ).reshape(count - 1, -1)
     if name == "mixed-precision":  # overflows on the last replica only; all must skip that step
         samples[2 * _SHARD * replicas - 1, _WIDTH:] = 1e30
     return samples[:, :_WIDTH], samples[:, _WIDTH:]
 
 
-def _train(case: Case, data: tuple[np.ndarray, np.ndarray], replicas: int, strategy: tf.distribute.Strategy) -> np.ndarray:
+def _train(
+    case: Case, data: tuple[np.ndarray, np.ndarray], replicas: int, strategy: tf.distribute.Strategy
+) -> np.ndarray:
     """How the weights have changed, with a row for each of this process's replicas."""
     with strategy.scope():
-        layers = [keras.layers.Dense(_WIDTH, activation, dtype=case.dtype) for activation in ("tanh", None)]
+        layers = [
+            keras.layers.Dense(_WIDTH, activation, dtype=case.dtype)
+            for activation in ("tanh", None)
+        ]
         model = keras.Sequential([keras.Input((_WIDTH,)), *layers])
         model.compile(case.optimizer(), "mse", jit_compile=case.jit_compile)
     random = np.random.default_rng(1)
-    model.set_weights([random.normal(0, _WIDTH**-0.5, weight.shape) for weight in model.get_weights()])
+    model.set_weights(
+        [random.normal(0, _WIDTH**-0.5, weight.shape) for weight in model.get_weights()]
+    )
     before, after = _flat_weights(model), []
     # Before the end of the epoch, at which `fit` would make the ranks' weights equal.
-    record = keras.callbacks.LambdaCallback(on_batch_end=lambda batch, logs: after.append(_flat_weights(model)))
+    record = keras.callbacks.LambdaCallback(
+        on_batch_end=lambda batch, logs: after.append(_flat_weights(model))
+    )
     model.fit(*data, batch_size=_SHARD * replicas, shuffle=False, verbose=0, callbacks=[record])
     return after[-1] - before
 
 
 def _flat_weights(model: keras.Model) -> np.ndarray:
-    weights = [[tf.reshape(copy, [-1]).numpy() for copy in copies(unwrap(weight))] for weight in model.trainable_weights]
+    weights = [
+        [tf.reshape(copy, [-1]).numpy() for copy in copies(unwrap(weight))]
+        for weight in model.trainable_weights
+    ]
     return np.concatenate(weights, axis=1)

@@ -1,4 +1,6 @@
-"""The program that each rank of `tfdist selftest` runs; its arguments are the names of the checks."""
+"""The program that each rank of `tfdist selftest` runs; its arguments are the names of the
+checks.
+"""
 
 import os
 import sys
@@ -13,10 +15,18 @@ from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Result]:
     """All ranks must exhaust it."""
-    from tfdist.cli.selftest import equality, speed  # they import Keras, whose import may start TensorFlow
+    # They import Keras, whose import may start TensorFlow.
+    from tfdist.cli.selftest import equality, speed
 
-    gpus = {tf.config.experimental.get_device_details(gpu).get("device_name") for gpu in tf.config.get_visible_devices("GPU")}
-    yield Result("devices", "measured", f"{', '.join(sorted(map(str, gpus))) or 'no GPU'}; {strategy.gradient_path}")
+    gpus = {
+        tf.config.experimental.get_device_details(gpu).get("device_name")
+        for gpu in tf.config.get_visible_devices("GPU")
+    }
+    yield Result(
+        "devices",
+        "measured",
+        f"{', '.join(sorted(map(str, gpus))) or 'no GPU'}; {strategy.gradient_path}",
+    )
     for name in checks:
         if name == "bandwidth":
             yield from speed.bandwidth(strategy)
@@ -28,13 +38,15 @@ def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Resul
 
 def main() -> None:
     """Without GPUs, logical CPUs run the code that GPUs would."""
-    tf.config.experimental.enable_tensor_float_32_execution(False)  # its rounding would hide small errors
+    # Its rounding would hide small errors.
+    tf.config.experimental.enable_tensor_float_32_execution(False)
     if not tf.config.list_physical_devices("GPU"):
         os.environ.setdefault(COLLECTIVES, "device")
         launch = read_launch(os.environ)
         count = 2 if launch is None or launch.size == 1 else 1
         tf.config.set_logical_device_configuration(
-            tf.config.list_physical_devices("CPU")[0], [tf.config.LogicalDeviceConfiguration()] * count
+            tf.config.list_physical_devices("CPU")[0],
+            [tf.config.LogicalDeviceConfiguration()] * count,
         )
     strategy = HierarchicalStrategy()
     for result in run(strategy, sys.argv[1:]):

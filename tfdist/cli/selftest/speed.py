@@ -19,7 +19,10 @@ _SLOW_GPU_S = 0.02  # for a million additions, which take real GPUs microseconds
 
 
 def _has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
-    """Whether the usual sizes would take hours on any rank's GPU, as under emulation. All ranks must call it."""
+    """Whether the usual sizes would take hours on any rank's GPU, as under emulation.
+
+    All ranks must call it.
+    """
     if not are_gpus(strategy.devices):
         return False
     times_s = []
@@ -33,7 +36,9 @@ def _has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
     return bool(strategy.extended.group.all_gather_stacked(is_slow).any())
 
 
-def time_all_reduce(strategy: HierarchicalStrategy, size_bytes: int, repeats: int) -> tuple[list[float], bool]:
+def time_all_reduce(
+    strategy: HierarchicalStrategy, size_bytes: int, repeats: int
+) -> tuple[list[float], bool]:
     """The seconds of some all-reduces over all replicas, and whether the sum is right."""
     group, first = strategy.extended.group, strategy.rank * len(strategy.devices)
     values = []
@@ -48,7 +53,11 @@ def time_all_reduce(strategy: HierarchicalStrategy, size_bytes: int, repeats: in
                 placed.append(tf.identity(copy))
         return group.all_reduce([placed])[0]
 
-    traced, count, times_s = tf.function(all_reduce, autograph=False), strategy.topology.num_replicas, []
+    traced, count, times_s = (
+        tf.function(all_reduce, autograph=False),
+        strategy.topology.num_replicas,
+        [],
+    )
     is_right = bool((traced(values).numpy() == count * (count + 1) / 2).all())
     for _ in range(repeats):
         group.barrier(lambda: "time an all-reduce")
@@ -67,19 +76,28 @@ def bandwidth(strategy: HierarchicalStrategy) -> Iterator[Result]:
     sizes_bytes: tuple[int, ...] = _SIZES_BYTES
     if _has_slow_gpus(strategy):
         sizes_bytes = _SIZES_BYTES[:3]
-        yield Result("bandwidth", "skipped", "messages above 1 MiB, since a GPU is very slow or emulated")
+        yield Result(
+            "bandwidth", "skipped", "messages above 1 MiB, since a GPU is very slow or emulated"
+        )
     for size_bytes in sizes_bytes:
         times_s, is_right = time_all_reduce(strategy, size_bytes, _ROUNDS)
         time_s = statistics.median(times_s)
         spread = f"{1e3 * time_s:.2f} ms ({1e3 * min(times_s):.2f} to {1e3 * max(times_s):.2f})"
         detail = (
-            f"{size_bytes // 2**10:>7} KiB in {spread}, bus bandwidth {2e-9 * (count - 1) / count * size_bytes / time_s:.3f} GB/s"
+            f"{size_bytes // 2**10:>7} KiB in {spread}, bus bandwidth "
+            f"{2e-9 * (count - 1) / count * size_bytes / time_s:.3f} GB/s"
         )
-        yield Result("bandwidth", "measured", detail) if is_right else Result("bandwidth", "failed", f"wrong sum of {detail}")
+        yield (
+            Result("bandwidth", "measured", detail)
+            if is_right
+            else Result("bandwidth", "failed", f"wrong sum of {detail}")
+        )
 
 
 def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
-    """Weak scaling: each replica has the batch of one device, so the efficiency is that device's time over the strategy's."""
+    """Weak scaling: each replica has the batch of one device, so the efficiency is that device's
+    time over the strategy's.
+    """
     if strategy.topology.num_replicas == 1:
         yield Result("scaling", "skipped", "there is one device")
         return
@@ -94,18 +112,39 @@ def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
         for name, epoch in sides.items():
             times_s[name].append(epoch())
     for name in list(sides)[1:]:
-        ratios = [alone / own for alone, own in zip(times_s["one device"][1:], times_s[name][1:], strict=True)]
-        detail = f"{name}: efficiency {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        yield Result("scaling", "measured", f"{detail}, {_LAYERS} dense layers of {size[0]}, {size[1]} samples per replica")
+        ratios = [
+            alone / own
+            for alone, own in zip(times_s["one device"][1:], times_s[name][1:], strict=True)
+        ]
+        detail = (
+            f"{name}: efficiency {statistics.median(ratios):.2f} ({min(ratios):.2f} to "
+            f"{max(ratios):.2f})"
+        )
+        yield Result(
+            "scaling",
+            "measured",
+            f"{detail}, {_LAYERS} dense layers of {size[0]}, {size[1]} samples per replica",
+        )
     if strategy.size > 1:
-        yield Result("scaling", "skipped", "MirroredStrategy runs in one process: omit -np and -H to compare with it")
+        yield Result(
+            "scaling",
+            "skipped",
+            "MirroredStrategy runs in one process: omit -np and -H to compare with it",
+        )
 
 
 def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Callable[[], float]:
-    """A function that trains for an epoch, and returns its seconds. XLA is off, since MirroredStrategy cannot use it."""
+    """A function that trains for an epoch, and returns its seconds.
+
+    XLA is off, since MirroredStrategy cannot use it.
+    """
     with strategy.scope():
         model = keras.Sequential(
-            [keras.Input((16,)), *(keras.layers.Dense(width, "relu") for _ in range(_LAYERS)), keras.layers.Dense(1)]
+            [
+                keras.Input((16,)),
+                *(keras.layers.Dense(width, "relu") for _ in range(_LAYERS)),
+                keras.layers.Dense(1),
+            ]
         )
         model.compile(keras.optimizers.SGD(1e-3), "mse", jit_compile=False)
     batch_size *= strategy.num_replicas_in_sync
@@ -118,7 +157,14 @@ def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Cal
             moments.append(time.perf_counter())
 
         timer = keras.callbacks.LambdaCallback(on_epoch_begin=note, on_epoch_end=note)
-        model.fit(samples, samples[:, :1], batch_size=batch_size, shuffle=False, verbose=0, callbacks=[timer])
+        model.fit(
+            samples,
+            samples[:, :1],
+            batch_size=batch_size,
+            shuffle=False,
+            verbose=0,
+            callbacks=[timer],
+        )
         return moments[1] - moments[0]
 
     return epoch

@@ -43,10 +43,14 @@ class _Echo(Subgroup):
         return tf.concat([tensor] * self.size, 0)
 
 
-def measure_compressions(shapes: Sequence[Sequence[int]], job: Job, control: ControlPlane) -> dict[str, Compression]:
-    """Times the code that training runs for each codec, without the network, on a sample of the gradients; a collective.
+def measure_compressions(
+    shapes: Sequence[Sequence[int]], job: Job, control: ControlPlane
+) -> dict[str, Compression]:
+    """Times the code that training runs for each codec, without the network, on a sample of the
+    gradients; a collective.
 
-    All ranks run it at once, and the codecs take turns: as in training, they share the cores and find the caches cold.
+    All ranks run it at once, and the codecs take turns: as in training, they share the cores and
+    find the caches cold.
     """
     sample, elements = sample_shapes(shapes), sum(map(math.prod, shapes))
     if not sample:
@@ -54,8 +58,14 @@ def measure_compressions(shapes: Sequence[Sequence[int]], job: Job, control: Con
     probes, rounds_s = trace_probes(sample), []
     for _ in range(_ROUNDS):
         for probe in probes.values():
-            rounds_s.append(control.all_gather_array(np.array([timeit.timeit(probe, number=1)])).max())
-    medians_s = np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0) * elements / sum(map(math.prod, sample))
+            rounds_s.append(
+                control.all_gather_array(np.array([timeit.timeit(probe, number=1)])).max()
+            )
+    medians_s = (
+        np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0)
+        * elements
+        / sum(map(math.prod, sample))
+    )
     times_s, found = dict(zip(probes, medians_s.tolist(), strict=True)), {}
     for name in _ELEMENTWISE:
         compressor = COMPRESSORS[name]()
@@ -65,28 +75,47 @@ def measure_compressions(shapes: Sequence[Sequence[int]], job: Job, control: Con
         found[name] = Compression(ratio, compute_s, residuals=int(compressor.keeps_error))
     settings, dgc = PowerSGD(), DGC()
     if "powersgd" in probes:
-        saved = sum(math.prod(matrix) - settings.rank * sum(matrix) for matrix in map(settings.matrix_shape, shapes) if matrix)
-        found["powersgd"] = Compression(elements / (elements - saved), times_s["powersgd"], residuals=1, messages=2)
+        saved = sum(
+            math.prod(matrix) - settings.rank * sum(matrix)
+            for matrix in map(settings.matrix_shape, shapes)
+            if matrix
+        )
+        found["powersgd"] = Compression(
+            elements / (elements - saved), times_s["powersgd"], residuals=1, messages=2
+        )
     if "dgc" in probes:
         sparse = sum(math.prod(shape) for shape in shapes if _is_sparse(dgc, shape))
-        # An all-gather of every rank's values and indices sends as much as an all-reduce of that many values.
+        # An all-gather of every rank's values and indices sends as much as an all-reduce of that
+        # many values.
         sent = elements - sparse + (1 - dgc.sparsity) * sparse * job.ranks
-        found["dgc"] = Compression(elements / sent, max(0.0, times_s["dgc"] - times_s["momentum"]), residuals=1, messages=2)
+        found["dgc"] = Compression(
+            elements / sent, max(0.0, times_s["dgc"] - times_s["momentum"]), residuals=1, messages=2
+        )
     return found
 
 
 def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
-    """A step of each codec that applies to these gradients, and of the momentum SGD that DGC replaces."""
+    """A step of each codec that applies to these gradients, and of the momentum SGD that DGC
+    replaces.
+    """
     sizes = [4 * math.prod(shape) for shape in shapes]
     buckets = plan_gradients(sizes, ["float32"] * len(sizes))
     reducers: dict[str, BucketReducer] = {
-        name: HierarchicalReducer(_Echo(1), _Echo(2), None if name == "none" else COMPRESSORS[name]()) for name in _ELEMENTWISE
+        name: HierarchicalReducer(
+            _Echo(1), _Echo(2), None if name == "none" else COMPRESSORS[name]()
+        )
+        for name in _ELEMENTWISE
     }
     if any(map(PowerSGD().matrix_shape, shapes)):
-        reducers["powersgd"] = LowRankReducer(PowerSGD(), NativeReducer(LocalBackend(), packed=False))
+        reducers["powersgd"] = LowRankReducer(
+            PowerSGD(), NativeReducer(LocalBackend(), packed=False)
+        )
 
     def reduce(reducer: BucketReducer, state: ReducerState, given: list[tf.Tensor]) -> object:
-        return [_run(reducer.steps([[given[index]] for index in each], state.within(str(each)))) for each in buckets]
+        return [
+            _run(reducer.steps([[given[index]] for index in each], state.within(str(each))))
+            for each in buckets
+        ]
 
     def sparsify(given: list[tf.Tensor]) -> None:
         dgc.apply_gradients(zip(given, weights, strict=True))
@@ -97,10 +126,15 @@ def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
 
     with tf.device("CPU:0"):
         gradients = [tf.random.stateless_normal(shape, [1, 2]) for shape in shapes]
-        probes = {name: _traced(partial(reduce, reducer, ReducerState()), gradients) for name, reducer in reducers.items()}
+        probes = {
+            name: _traced(partial(reduce, reducer, ReducerState()), gradients)
+            for name, reducer in reducers.items()
+        }
         dgc = DGC(rampup=(), flush_momentum=True)
         if matrices := [each for each in gradients if _is_sparse(dgc, each.shape)]:
-            weights, velocities = ([tf.Variable(tf.zeros_like(each)) for each in matrices] for _ in range(2))
+            weights, velocities = (
+                [tf.Variable(tf.zeros_like(each)) for each in matrices] for _ in range(2)
+            )
             dgc.build(weights)
             probes["dgc"] = _traced(sparsify, matrices)
             probes["momentum"] = _traced(momentum, matrices)
@@ -120,12 +154,17 @@ def _run(steps: Steps) -> object:
         return end.value
 
 
-def _traced(step: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]) -> Callable[[], object]:
-    function = tf.function(lambda given: step(given), autograph=False).get_concrete_function(gradients)
+def _traced(
+    step: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]
+) -> Callable[[], object]:
+    function = tf.function(lambda given: step(given), autograph=False).get_concrete_function(
+        gradients
+    )
 
     def probe() -> object:
         with tf.device("CPU:0"):
-            return step, function(gradients)  # `step` owns the variables, which a concrete function does not keep alive
+            # `step` owns the variables, which a concrete function does not keep alive.
+            return step, function(gradients)
 
     probe()
     return probe
@@ -134,13 +173,16 @@ def _traced(step: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor
 def measure_exchange(step_s: float) -> float:
     """Measures how much a small all-reduce lengthens a step of this job; a collective.
 
-    Most of it is not transfer time: sending and receiving wait for a free core. Steps longer than 0.1 s are shortened to that.
+    Most of it is not transfer time: sending and receiving wait for a free core. Steps longer than
+    0.1 s are shortened to that.
     """
     strategy = HierarchicalStrategy(["CPU:0"])
     matrix = tf.random.stateless_normal([_SIDE, _SIDE], [1, 2])
 
     def compute(times: tf.Tensor) -> tf.Tensor:
-        return tf.while_loop(lambda *_: True, lambda x: [tf.tanh(x @ matrix)], [matrix], maximum_iterations=times)[0]
+        return tf.while_loop(
+            lambda *_: True, lambda x: [tf.tanh(x @ matrix)], [matrix], maximum_iterations=times
+        )[0]
 
     def compute_and_reduce(times: tf.Tensor) -> tf.Tensor:
         gradient = tf.reshape(compute(times), [-1])[:_ELEMENTS]
@@ -152,8 +194,20 @@ def measure_exchange(step_s: float) -> float:
     )
     for step in (alone, together):
         step(tf.constant(1))  # traced
-    times = tf.constant(max(1, round(50 * min(step_s, _LONGEST_S) / timeit.timeit(partial(alone, tf.constant(50)), number=1))))
-    found_s = [[timeit.timeit(partial(step, times), number=1) for step in (together, alone)] for _ in range(_EXCHANGES)]
+    times = tf.constant(
+        max(
+            1,
+            round(
+                50
+                * min(step_s, _LONGEST_S)
+                / timeit.timeit(partial(alone, tf.constant(50)), number=1)
+            ),
+        )
+    )
+    found_s = [
+        [timeit.timeit(partial(step, times), number=1) for step in (together, alone)]
+        for _ in range(_EXCHANGES)
+    ]
     with_reduce_s, without_s = map(statistics.median, zip(*found_s, strict=True))
     # A rank that is faster than the others waits for them, which is no cost of the exchange.
     mean_s = strategy.extended.group.all_gather_stacked(np.array(with_reduce_s - without_s)).mean()

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from tfdist._compat.keras_version import keras
 
 _FILES = (".json", ".keras", ".h5")
-_KINDS = "The model must be a name from keras.applications, a .keras file, or a .json file with sizes in bytes."
+_KINDS = (
+    "The model must be a name from keras.applications, a .keras file, or a .json file with sizes "
+    "in bytes."
+)
 
 
 def check_model(model: str) -> None:
@@ -32,7 +35,9 @@ def check_model(model: str) -> None:
 
 
 def gradient_shapes(model: str) -> list[tuple[int, ...]]:
-    """The shape of each gradient, in layer order; for a `.json` file, vectors of the listed sizes."""
+    """The shape of each gradient, in layer order; for a `.json` file, vectors of the listed
+    sizes.
+    """
     if not model.endswith(".json"):
         return [tuple(variable.shape) for variable in load_model(model).trainable_variables]
     try:
@@ -44,7 +49,9 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
                 raise InvalidArgumentError(f"size {number} is {size}")
         return [(int(size) // 4,) for size in sizes]
     except (OverflowError, TypeError, ValueError) as error:
-        raise InvalidArgumentError(f"A .json file must list the gradients' sizes in bytes ({error}).", model=model) from error
+        raise InvalidArgumentError(
+            f"A .json file must list the gradients' sizes in bytes ({error}).", model=model
+        ) from error
 
 
 def gradient_bytes(shapes: Sequence[Sequence[int]]) -> list[int]:
@@ -53,7 +60,9 @@ def gradient_bytes(shapes: Sequence[Sequence[int]]) -> list[int]:
 
 
 def load_model(model: str) -> keras.Model:
-    """Loads a model file, or builds a model of `keras.applications`, whose name is case-insensitive."""
+    """Loads a model file, or builds a model of `keras.applications`, whose name is
+    case-insensitive.
+    """
     from tfdist._compat.keras_version import keras  # it starts TensorFlow
 
     if model.endswith(".json"):
@@ -62,9 +71,17 @@ def load_model(model: str) -> keras.Model:
         try:
             return keras.models.load_model(model, compile=False)
         except (OSError, TypeError, ValueError) as error:
-            raise InvalidArgumentError(f"Keras cannot load this model: {str(error).splitlines()[0]}", model=model) from error
-    models = {each.lower(): each for each in dir(keras.applications) if inspect.isfunction(getattr(keras.applications, each))}
+            raise InvalidArgumentError(
+                f"Keras cannot load this model: {str(error).splitlines()[0]}", model=model
+            ) from error
+    models = {
+        each.lower(): each
+        for each in dir(keras.applications)
+        if inspect.isfunction(getattr(keras.applications, each))
+    }
     if model.lower() not in models:
         near = [models[each] for each in difflib.get_close_matches(model.lower(), models)]
-        raise InvalidArgumentError(_KINDS + (f" Did you mean {', '.join(near)}?" if near else ""), model=model)
+        raise InvalidArgumentError(
+            _KINDS + (f" Did you mean {', '.join(near)}?" if near else ""), model=model
+        )
     return getattr(keras.applications, models[model.lower()])(weights=None)

@@ -1,4 +1,6 @@
-"""The network constants for `tfdist plan`: read from a file, measured in the running job, or assumed."""
+"""The network constants for `tfdist plan`: read from a file, measured in the running job, or
+assumed.
+"""
 
 import dataclasses
 import json
@@ -29,14 +31,27 @@ class NetworkEstimate(NamedTuple):
 def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> NetworkEstimate:
     """Reads a file of `write_network`; `gbit_per_s` overrides its bandwidth between hosts."""
     if not path.exists():
-        raise InvalidArgumentError("There is no such file; --save-network writes one.", network=str(path))
+        raise InvalidArgumentError(
+            "There is no such file; --save-network writes one.", network=str(path)
+        )
     try:
         values = json.loads(decode(path.read_bytes()))
     except ValueError as error:
-        raise InvalidArgumentError(f"--network takes a JSON file from --save-network ({error}).", network=str(path)) from error
-    remark, exchange_s = (values.pop("remark", ""), values.pop("exchange_s", None)) if isinstance(values, dict) else ("", None)
-    if exchange_s is not None and not (type(exchange_s) in (int, float) and 0 <= exchange_s <= sys.float_info.max):
-        raise InvalidArgumentError(f"{path}: exchange_s must be a finite number of seconds, 0 or more.", exchange_s=exchange_s)
+        raise InvalidArgumentError(
+            f"--network takes a JSON file from --save-network ({error}).", network=str(path)
+        ) from error
+    remark, exchange_s = (
+        (values.pop("remark", ""), values.pop("exchange_s", None))
+        if isinstance(values, dict)
+        else ("", None)
+    )
+    if exchange_s is not None and not (
+        type(exchange_s) in (int, float) and 0 <= exchange_s <= sys.float_info.max
+    ):
+        raise InvalidArgumentError(
+            f"{path}: exchange_s must be a finite number of seconds, 0 or more.",
+            exchange_s=exchange_s,
+        )
     try:
         network = Network.from_dict(values)
     except InvalidArgumentError as error:
@@ -55,12 +70,19 @@ def write_network(found: NetworkEstimate, path: pathlib.Path) -> None:
 
 
 def find_network(gbit_per_s: float | None) -> NetworkEstimate:
-    """Measures the network between this job's ranks; a missing link between hosts is assumed to have `gbit_per_s`, or 10."""
+    """Measures the network between this job's ranks.
+
+    A missing link between hosts is assumed to have `gbit_per_s`, or 10.
+    """
     communicator = create_communicator()
     hosts, rank = communicator.control.all_gather_host_names(), communicator.control.rank
     across = Link(_LATENCY_S, (gbit_per_s or _GBIT_PER_S) * 1e9 / 8)
     if len(hosts) == 1:
-        return NetworkEstimate(Network(_INSIDE, across, _ADD_BYTES_PER_S), _remark("No network was measured", gbit_per_s), rank)
+        return NetworkEstimate(
+            Network(_INSIDE, across, _ADD_BYTES_PER_S),
+            _remark("No network was measured", gbit_per_s),
+            rank,
+        )
     measured = measure_network(communicator, Topology(hosts, (1,) * len(hosts)))
     if len(set(hosts)) > 1:
         return NetworkEstimate(measured, "", rank)
@@ -70,5 +92,9 @@ def find_network(gbit_per_s: float | None) -> NetworkEstimate:
 
 def _remark(what: str, gbit_per_s: float | None) -> str:
     assumed = f"{what}: {gbit_per_s or _GBIT_PER_S:g} Gbit/s between hosts is assumed."
-    given = "" if gbit_per_s else " Set yours with --gbit-per-s, or measure it: tfdist run -H a,b tfdist plan ..."
+    given = (
+        ""
+        if gbit_per_s
+        else " Set yours with --gbit-per-s, or measure it: tfdist run -H a,b tfdist plan ..."
+    )
     return assumed + given

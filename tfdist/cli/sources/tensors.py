@@ -1,4 +1,6 @@
-"""Finds the weights and saved activations of a model by tracing its forward and backward pass, which never run."""
+"""Finds the weights and saved activations of a model by tracing its forward and backward pass,
+which never run.
+"""
 
 from __future__ import annotations
 
@@ -15,38 +17,63 @@ from tfdist.plans.memory import Layer, Size, Weight
 
 _VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
 _SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
-_PRIMES = (211, 223, 227, 229, 233, 239, 241)  # as a batch size, one shows which tensors grow with the batch
+# As a batch size, one shows which tensors grow with the batch.
+_PRIMES = (211, 223, 227, 229, 233, 239, 241)
 _BACKWARD = "tfdist_backward"
 
 
-def trace_layers(name: str, sequence_length: int | None = None, lora_rank: int | None = None) -> tuple[list[Layer], list[str]]:
-    """The layers of a model in the order in which they run, and remarks on what could not be counted."""
+def trace_layers(
+    name: str, sequence_length: int | None = None, lora_rank: int | None = None
+) -> tuple[list[Layer], list[str]]:
+    """The layers of a model in the order in which they run, and remarks on what could not be
+    counted.
+    """
     with tf.device("CPU:0"):  # it may not fit into a GPU
         model = load_model(name)
         backbone = getattr(model, "backbone", model)
         if lora_rank and not hasattr(backbone, "enable_lora"):
             raise InvalidArgumentError(
-                "--lora-rank needs a KerasHub model; other models store their LoRA settings in the file.", model=name
+                "--lora-rank needs a KerasHub model; other models store their LoRA settings in "
+                "the file.",
+                model=name,
             )
         if lora_rank:
             backbone.enable_lora(lora_rank)
         layers, remarks = layers_of(model, sequence_length)
     if hasattr(backbone, "enable_lora") and not lora_rank:
-        remarks.append("A KerasHub file does not record LoRA (pass --lora-rank) or individually frozen layers of its backbone.")
+        remarks.append(
+            "A KerasHub file does not record LoRA (pass --lora-rank) or individually frozen "
+            "layers of its backbone."
+        )
     return layers, remarks
 
 
-def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[list[Layer], list[str]]:
-    """The same for a model in memory; `sequence_length` stands for each unknown dimension of a sample."""
+def layers_of(
+    model: keras.Model, sequence_length: int | None = None
+) -> tuple[list[Layer], list[str]]:
+    """The same for a model in memory; `sequence_length` stands for each unknown dimension of a
+    sample.
+    """
     variables = {id(first_copy(unwrap(each)).handle): each for each in model_variables(model)}
     if not variables or not getattr(model, "inputs", None):
-        raise InvalidArgumentError("--memory needs a model with weights that was built from a `keras.Input`.", model=model.name)
+        raise InvalidArgumentError(
+            "--memory needs a model with weights that was built from a `keras.Input`.",
+            model=model.name,
+        )
     shapes = [tuple(each.shape) for each in model.inputs]
     if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
-        message = "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
+        message = (
+            "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
+        )
         raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
-    sizes = [size or sequence_length or 1 for each in (*model.inputs, *variables.values()) for size in each.shape]
-    samples = shapes[0][0] or min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
+    sizes = [
+        size or sequence_length or 1
+        for each in (*model.inputs, *variables.values())
+        for size in each.shape
+    ]
+    samples = shapes[0][0] or min(
+        _PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes)
+    )
     function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
     graph, operations = function.graph, function.graph.get_operations()
     forward = operations[: operations.index(graph.get_operation_by_name(_BACKWARD))]
@@ -55,10 +82,16 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
     handles = {id(outer): inner for outer, inner in graph.captures if id(outer) in variables}
     trained = set(map(id, model.trainable_variables))
     owners = {id(variable): layer for layer in _leaves(model) for variable in layer.variables}
-    weights = {key: _weight(each, id(each) in trained, handles.get(key), samples) for key, each in variables.items()}
+    weights = {
+        key: _weight(each, id(each) in trained, handles.get(key), samples)
+        for key, each in variables.items()
+    }
     keys = {inner.name: key for key, inner in handles.items()}
-    input_bytes, output_bytes = (_sample_bytes(each, sequence_length) for each in (model.inputs, model.outputs))
-    # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose targets are labels.
+    input_bytes, output_bytes = (
+        _sample_bytes(each, sequence_length) for each in (model.inputs, model.outputs)
+    )
+    # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose
+    # targets are labels.
     layers, owner, unknown = [Layer([], [], input_bytes + min(input_bytes, output_bytes))], None, 0
     for op in forward:
         for key in [keys[tensor.name] for tensor in op.inputs if tensor.name in keys]:
@@ -73,20 +106,32 @@ def layers_of(model: keras.Model, sequence_length: int | None = None) -> tuple[l
     read = {weight for layer in layers for weight in layer.weights}
     layers[-1].weights.extend(each for each in weights.values() if each not in read)
     return layers, [
-        f"Activation memory is underestimated: {unknown} tensors of loops or of dynamic shape are left out."
+        f"Activation memory is underestimated: {unknown} tensors of loops or of dynamic shape are "
+        "left out."
     ] if unknown else []
 
 
 def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None) -> int:
-    return sum(tf.as_dtype(each.dtype).size * math.prod(n or sequence_length or 1 for n in each.shape[1:]) for each in tensors)
+    return sum(
+        tf.as_dtype(each.dtype).size * math.prod(n or sequence_length or 1 for n in each.shape[1:])
+        for each in tensors
+    )
 
 
-def _trace(model: keras.Model, samples: int, sequence_length: int | None) -> tf.types.experimental.ConcreteFunction:
+def _trace(
+    model: keras.Model, samples: int, sequence_length: int | None
+) -> tf.types.experimental.ConcreteFunction:
     def step(*tensors: tf.Tensor) -> list[tf.Tensor | None]:
         with tf.GradientTape() as tape:
-            outputs = tf.nest.flatten([call(tf.nest.pack_sequence_as(inputs, tensors)), model.losses])
+            outputs = tf.nest.flatten(
+                [call(tf.nest.pack_sequence_as(inputs, tensors)), model.losses]
+            )
             # Like most losses, this one saves a tensor of the size of each output.
-            losses = [tf.nn.l2_loss(tf.cast(each, tf.float32)) for each in outputs if each.dtype.is_floating]
+            losses = [
+                tf.nn.l2_loss(tf.cast(each, tf.float32))
+                for each in outputs
+                if each.dtype.is_floating
+            ]
         tf.no_op(_BACKWARD)
         return list(tape.gradient(losses, [unwrap(each) for each in model.trainable_variables]))
 
@@ -96,17 +141,22 @@ def _trace(model: keras.Model, samples: int, sequence_length: int | None) -> tf.
     call = tf.autograph.to_graph(forward)  # as in `fit`, layers may branch on tensors
     inputs = model.inputs[0] if isinstance(model, keras.Sequential) else model.input
     specs = [
-        tf.TensorSpec([samples, *(n or sequence_length for n in each.shape[1:])], each.dtype) for each in tf.nest.flatten(inputs)
+        tf.TensorSpec([samples, *(n or sequence_length for n in each.shape[1:])], each.dtype)
+        for each in tf.nest.flatten(inputs)
     ]
     try:
         return tf.function(step, autograph=False).get_concrete_function(*specs)
     except (LookupError, TypeError, ValueError, tf.errors.OpError) as error:
         message = f"The model cannot be traced for samples of these shapes: {error}"
-        raise InvalidArgumentError(message, shapes=[tuple(spec.shape[1:]) for spec in specs]) from error
+        raise InvalidArgumentError(
+            message, shapes=[tuple(spec.shape[1:]) for spec in specs]
+        ) from error
 
 
 def _saved(backward: list[tf.Operation], gradients: list[tf.Tensor]) -> set[str]:
-    """The names of the tensors whose values a backward pass needs; TensorFlow prunes the operations for frozen weights."""
+    """The names of the tensors whose values a backward pass needs; TensorFlow prunes the operations
+    for frozen weights.
+    """
     needed = {_base(tensor).name for tensor in gradients}
     for op in reversed(backward):
         if op.type not in _SHAPES and any(tensor.name in needed for tensor in op.outputs):
@@ -119,18 +169,29 @@ def _leaves(model: keras.Model) -> Iterator[keras.layers.Layer]:
         yield from _leaves(layer) if isinstance(layer, keras.Model) else [layer]
 
 
-def _weight(variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, samples: int) -> Weight:
+def _weight(
+    variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, samples: int
+) -> Weight:
     dtype, readers = unwrap(variable).dtype, [] if handle is None else list(_readers(handle))
-    sizes = [_size(op.outputs[0], samples) if op.type in ("GatherV2", "ResourceGather") else None for op in readers]
+    sizes = [
+        _size(op.outputs[0], samples) if op.type in ("GatherV2", "ResourceGather") else None
+        for op in readers
+    ]
     lookups = [size for size in sizes if size] if all(sizes) else []
-    is_embedding = len(variable.shape) == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
-    return Weight(tuple(variable.shape), dtype.size, is_trainable, dtype.is_floating, is_embedding, lookups)
+    is_embedding = (
+        len(variable.shape) == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
+    )
+    return Weight(
+        tuple(variable.shape), dtype.size, is_trainable, dtype.is_floating, is_embedding, lookups
+    )
 
 
 def _readers(tensor: tf.Tensor) -> Iterator[tf.Operation]:
     for op in tensor.consumers():
         if op.type not in _SHAPES:
-            yield from _readers(op.outputs[0]) if op.type in ("ReadVariableOp", "Identity") else [op]
+            yield from (
+                _readers(op.outputs[0]) if op.type in ("ReadVariableOp", "Identity") else [op]
+            )
 
 
 def _base(tensor: tf.Tensor) -> tf.Tensor:
@@ -148,5 +209,7 @@ def _size(tensor: tf.Tensor, samples: int) -> Size | None:
         return None
     while count and count % samples == 0 and (not power or samples in _PRIMES):
         count, power = count // samples, power + 1
-    is_cast_weight = tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
+    is_cast_weight = (
+        tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
+    )
     return Size(count * tensor.dtype.size, power, is_cast_weight)

@@ -17,8 +17,8 @@ if TYPE_CHECKING:  # the command line imports this module without TensorFlow
 class Backend(abc.ABC):
     """Collectives on tensors between the processes of a job, in a `tf.function` and eagerly.
 
-    To add a backend, write a module whose `connect(launch)` returns a `ControlPlane` and a `Backend`, and register it in
-    `tfdist.cluster.backends.BACKENDS`.
+    To add a backend, write a module whose `connect(launch)` returns a `ControlPlane` and a
+    `Backend`, and register it in `tfdist.cluster.backends.BACKENDS`.
 
     Attributes:
         name: The value of `communicator=`, such as "mpi".
@@ -30,7 +30,8 @@ class Backend(abc.ABC):
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The address of each rank's host, where the launcher has given them; else empty.
         has_gpu_kernels: Whether its own collectives take tensors on GPUs.
-        local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow and fix its GPUs; else None.
+        local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow
+            and fix its GPUs; else None.
     """
 
     name: str
@@ -66,10 +67,16 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
-        """Sums each tensor over all ranks. All are of one dtype out of `sum_dtypes`; `name` is the same on all ranks."""
+        """Sums each tensor over all ranks.
+
+        All are of one dtype out of `sum_dtypes`; `name` is the same on all ranks.
+        """
 
     def all_reduce_small(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """All-reduces a latency-bound tensor of a few kilobytes; all ranks must call it in the same order."""
+        """All-reduces a latency-bound tensor of a few kilobytes.
+
+        All ranks must call it in the same order.
+        """
         return self.all_reduce([tensor], name)[0]
 
     @abc.abstractmethod

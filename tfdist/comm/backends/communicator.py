@@ -42,18 +42,21 @@ def create_communicator(
     """Connects this process with the others of its job.
 
     Args:
-        name: "local", "horovod", "mpi", "tcp", or "auto" to detect the launcher; or a `ClusterResolver` in place of TF_CONFIG.
-            Defaults to "auto".
+        name: "local", "horovod", "mpi", "tcp", or "auto" to detect the launcher; or a
+            `ClusterResolver` in place of TF_CONFIG. Defaults to "auto".
         environ: The environment variables. Defaults to `os.environ`.
         is_elastic: Whether the job continues when a rank is lost. Defaults to `False`.
-        votes_horovod: In an elastic job over TCP, "auto" takes Horovod if all ranks vote for it. Defaults to `False`.
+        votes_horovod: In an elastic job over TCP, "auto" takes Horovod if all ranks vote for it.
+            Defaults to `False`.
 
     Returns:
-        The communicator; a local one if "auto" finds no launcher, or one that started a single process.
+        The communicator; a local one if "auto" finds no launcher, or one that started a single
+        process.
 
     Raises:
         InvalidArgumentError: If the name is unknown.
-        LaunchError: If this is one of several processes and no backend reaches the others; it never silently trains alone.
+        LaunchError: If this is one of several processes and no backend reaches the others; it never
+            silently trains alone.
 
     Example:
         >>> create_communicator("auto", environ={}).backend.name
@@ -63,23 +66,37 @@ def create_communicator(
     name = current_backend_name(name) if isinstance(name, str) else name
     votes_horovod &= name != "tcp"
     if not isinstance(name, str) and hasattr(name, "cluster_spec"):
-        config = {"cluster": name.cluster_spec().as_dict(), "task": {"type": name.task_type, "index": name.task_id}}
+        config = {
+            "cluster": name.cluster_spec().as_dict(),
+            "task": {"type": name.task_type, "index": name.task_id},
+        }
         name, environ = "auto", {"TF_CONFIG": json.dumps(config)}
     elif environ.get("TF_CONFIG") and (name == "tcp" or is_elastic):
         # TF_CONFIG overrides a surrounding launcher, which may describe other processes.
         name, environ = "auto" if name == "tcp" else name, {"TF_CONFIG": environ["TF_CONFIG"]}
     if name != "auto" and name not in BACKENDS:
-        raise InvalidArgumentError(f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}.", communicator=name)
+        raise InvalidArgumentError(
+            f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}.", communicator=name
+        )
     launch = read_launch(environ)
-    if name == "local" or (name == "auto" and (launch is None or (launch.size == 1 and not is_elastic))):
+    if name == "local" or (
+        name == "auto" and (launch is None or (launch.size == 1 and not is_elastic))
+    ):
         return _connect("local", None)
     backend = name if launch is None or name != "auto" else launch.backend
     if backend is None:
-        raise _launch_error(launch, f"no backend supports this launcher. {Launch.hint}.", communicator=name)
-    if backend == "horovod" and not (launch and launch.addresses) and (is_elastic or environ.get("HOROVOD_ELASTIC") == "1"):
+        raise _launch_error(
+            launch, f"no backend supports this launcher. {Launch.hint}.", communicator=name
+        )
+    if (
+        backend == "horovod"
+        and not (launch and launch.addresses)
+        and (is_elastic or environ.get("HOROVOD_ELASTIC") == "1")
+    ):
         raise LaunchError(
-            "horovodrun ends all processes, or all of a host, when one is lost. For elastic training use `tfdist run` instead, "
-            "with the same --min-np, --max-np and --host-discovery-script.",
+            "horovodrun ends all processes, or all of a host, when one is lost. For elastic "
+            "training use `tfdist run` instead, with the same --min-np, --max-np and "
+            "--host-discovery-script.",
             launch=str(launch),
         )
     if is_elastic and backend == "tcp":
@@ -87,12 +104,19 @@ def create_communicator(
     communicator = _connect(backend, launch, is_elastic=is_elastic)
     size = communicator.backend.size
     if launch is not None and size != launch.size and not communicator.backend.is_joining:
-        raise _launch_error(launch, f"{backend} sees {size}: use the launcher that came with its library.", communicator=backend)
+        raise _launch_error(
+            launch,
+            f"{backend} sees {size}: use the launcher that came with its library.",
+            communicator=backend,
+        )
     return communicator
 
 
 def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
-    """A joining worker follows the job. If it cannot, it is refused when it compares its settings with the job's."""
+    """A joining worker follows the job.
+
+    If it cannot, it is refused when it compares its settings with the job's.
+    """
     from tfdist.comm.backends.tcp.backend import connect_members  # imports TensorFlow
 
     try:
@@ -104,7 +128,9 @@ def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
             return "horovod" if votes.all() else "tcp"
     except Exception as error:
         raise _launch_error(
-            launch, f"the backend failed to start ({type(error).__name__}: {error}).", communicator="tcp"
+            launch,
+            f"the backend failed to start ({type(error).__name__}: {error}).",
+            communicator="tcp",
         ) from error
     try:
         return mesh.ask(BACKEND_QUESTION) if votes_horovod else "tcp"
@@ -113,8 +139,15 @@ def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
 
 
 def _launch_error(launch: Launch | None, problem: str, **received: object) -> LaunchError:
-    start = "No launcher's variables are set, and" if launch is None else f"{launch} started {launch.size} processes, but"
-    return LaunchError(f"{start} {problem} To train in this process alone, pass `communicator='local'`.", **received)
+    start = (
+        "No launcher's variables are set, and"
+        if launch is None
+        else f"{launch} started {launch.size} processes, but"
+    )
+    return LaunchError(
+        f"{start} {problem} To train in this process alone, pass `communicator='local'`.",
+        **received,
+    )
 
 
 def _connect(backend: str, launch: Launch | None, *, is_elastic: bool = False) -> Communicator:

@@ -11,7 +11,9 @@ from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 
 AWAKE_S = 1e-3
-"""How long a rank busy-polls for a short message before it sleeps: a small model's steps follow each other faster."""
+"""How long a rank busy-polls for a short message before it sleeps: a small model's steps follow
+each other faster.
+"""
 
 
 class ControlPlane(abc.ABC):
@@ -22,7 +24,8 @@ class ControlPlane(abc.ABC):
     Attributes:
         rank: This process's rank, from 0.
         size: The number of processes.
-        tensor_interrupt: That of the backend which came with it, if any; barriers are never interrupted.
+        tensor_interrupt: That of the backend which came with it, if any; barriers are never
+            interrupted.
     """
 
     rank: int
@@ -34,7 +37,9 @@ class ControlPlane(abc.ABC):
         """Concatenates the arrays of all ranks along axis 0, by rank; their lengths may differ."""
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
-        """Sums the arrays of all ranks, which have the same shape and dtype; every step's barrier waits for it."""
+        """Sums the arrays of all ranks, which have the same shape and dtype; every step's barrier
+        waits for it.
+        """
         return self.all_gather_array(array[None]).sum(0)
 
     @abc.abstractmethod
@@ -46,7 +51,10 @@ class ControlPlane(abc.ABC):
         os._exit(1)
 
     def open_mailbox(self) -> Mailbox | None:
-        """Opens a channel for out-of-band messages, if the backend has one; all ranks must call it."""
+        """Opens a channel for out-of-band messages, if the backend has one.
+
+        All ranks must call it.
+        """
         return None
 
     def late_ranks(self) -> list[int]:
@@ -60,11 +68,15 @@ class ControlPlane(abc.ABC):
 
     def all_gather_strings(self, text: str) -> list[str]:
         """The text of each rank, by rank."""
-        lines = self.all_gather_array(np.array(bytearray(json.dumps(text).encode() + b"\n"), np.uint8))
+        lines = self.all_gather_array(
+            np.array(bytearray(json.dumps(text).encode() + b"\n"), np.uint8)
+        )
         return [json.loads(line) for line in lines.tobytes().splitlines()]
 
     def broadcast_bytes(self, data: bytes, root: int = 0) -> bytes:
         """Returns the bytes of rank `root`; what other ranks pass is ignored."""
         length = self.broadcast_array(np.array([len(data)]), root)[0]
-        mine = np.frombuffer(data, np.uint8) if self.rank == root else np.zeros(int(length), np.uint8)
+        mine = (
+            np.frombuffer(data, np.uint8) if self.rank == root else np.zeros(int(length), np.uint8)
+        )
         return self.broadcast_array(mine, root).tobytes()

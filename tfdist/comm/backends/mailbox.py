@@ -7,10 +7,16 @@ from tfdist.comm.backends.tcp.control_messages import Message
 
 
 class Mailbox(Protocol):
-    """Small JSON messages between any two ranks. No method waits, or raises for a lost rank; one thread uses it."""
+    """Small JSON messages between any two ranks.
+
+    No method waits, or raises for a lost rank; one thread uses it.
+    """
 
     def send(self, rank: int, message: Message) -> None:
         """Sends a message to another rank."""
 
     def receive(self) -> Iterator[tuple[int, Message]]:
-        """The messages that have arrived, with their senders. A broken connection may be reported as `{"lost": True}`."""
+        """The messages that have arrived, with their senders.
+
+        A broken connection may be reported as `{"lost": True}`.
+        """

@@ -16,8 +16,10 @@ class Membership:
 
     Args:
         mesh: The connections over which ranks agree on membership.
-        connect: Connects the backend to these mesh ranks, in order; raises `ConnectionError` if one is lost meanwhile.
-        stop: Aborts the collectives in flight before a reconfiguration, also on the ranks that wait for them.
+        connect: Connects the backend to these mesh ranks, in order; raises `ConnectionError` if one
+            is lost meanwhile.
+        stop: Aborts the collectives in flight before a reconfiguration, also on the ranks that wait
+            for them.
         is_peer_error: Whether an error may be due to a lost rank that the mesh has not noticed yet.
 
     Attributes:
@@ -32,11 +34,18 @@ class Membership:
         stop: Callable[[], None] = lambda: None,
         is_peer_error: Callable[[Exception], bool] = lambda error: False,
     ) -> None:
-        self.mesh, self._connect_ranks, self._stop, self._is_peer_error = mesh, connect, stop, is_peer_error
+        self.mesh, self._connect_ranks, self._stop, self._is_peer_error = (
+            mesh,
+            connect,
+            stop,
+            is_peer_error,
+        )
         self.is_joining = mesh.is_joining
 
     def exit_if_evicted(self) -> None:
-        """Raises `SystemExit` if the others continue without this rank, which must then write none of their files."""
+        """Raises `SystemExit` if the others continue without this rank, which must then write none
+        of their files.
+        """
         if self.mesh.is_evicted():
             self.reconfigure(None)
 
@@ -47,14 +56,19 @@ class Membership:
         return self.mesh.is_broken
 
     def reconfigure(self, state: object, *, admits: bool = False) -> list[tuple[int, Any]]:
-        """Reconfigures the backend for the remaining ranks; all of them call it, with no collective in flight.
+        """Reconfigures the backend for the remaining ranks.
+
+        All of them call it, with no collective in flight.
 
         Args:
-            state: JSON-serializable data for the other ranks; None from a joining worker that lacks the training state.
-            admits: Whether this admits joining workers, rather than recovers from a loss; the same on all ranks.
+            state: JSON-serializable data for the other ranks; None from a joining worker that lacks
+                the training state.
+            admits: Whether this admits joining workers, rather than recovers from a loss; the same
+                on all ranks.
 
         Returns:
-            The permanent mesh rank and the `state` of each rank, in order; joining workers come last, with None.
+            The permanent mesh rank and the `state` of each rank, in order; joining workers come
+            last, with None.
 
         Raises:
             SystemExit: If this rank was evicted, or only joining workers remain.
@@ -69,12 +83,16 @@ class Membership:
                 raise _exit(error, LEFT_OUT) from error
 
     def enter(self) -> list[tuple[int, Any]]:
-        """Joins the running job, and returns what `reconfigure` does; exits if no rank remains, or one is lost during the join."""
+        """Joins the running job, and returns what `reconfigure` does; exits if no rank remains, or
+        one is lost during the join.
+        """
         try:
             states = self.mesh.enter()
             self._stop()
         except (ConnectionError, EvictedError) as error:
-            raise _exit(error, LEFT_OUT if isinstance(error, EvictedError) else NOBODY_LEFT) from error
+            raise _exit(
+                error, LEFT_OUT if isinstance(error, EvictedError) else NOBODY_LEFT
+            ) from error
         try:
             return self._connect(states)
         except ConnectionError:
@@ -82,7 +100,9 @@ class Membership:
 
     def _connect(self, states: dict[int, object]) -> list[tuple[int, Any]]:
         if all(state is None for state in states.values()):
-            raise _exit(ConnectionError("All ranks that had the training state have exited."), NOBODY_LEFT)
+            raise _exit(
+                ConnectionError("All ranks that had the training state have exited."), NOBODY_LEFT
+            )
         self._connect_ranks(list(states))
         self.is_joining = False
         return list(states.items())

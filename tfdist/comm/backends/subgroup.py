@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 class Subgroup(abc.ABC):
     """Collective operations on tensors among the ranks of a group, in the order of their ranks.
 
-    All ranks of the group must call the same methods in the same order; `name` is the same on all of them. They work in a
-    `tf.function` and eagerly.
+    All ranks of the group must call the same methods in the same order; `name` is the same on all
+    of them. They work in a `tf.function` and eagerly.
 
     Attributes:
         size: The number of ranks in the group.
@@ -25,7 +25,10 @@ class Subgroup(abc.ABC):
 
     @abc.abstractmethod
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Sums tensors of one dimension, and returns this rank's shard out of `size` equal ones. May write to `tensor`."""
+        """Sums tensors of one dimension, and returns this rank's shard out of `size` equal ones.
+
+        May write to `tensor`.
+        """
 
     @abc.abstractmethod
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
@@ -37,4 +40,7 @@ class Subgroup(abc.ABC):
 
     @abc.abstractmethod
     def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Sends row r of a matrix of `size` rows to rank r; returns the rows that were received, by rank."""
+        """Sends row r of a matrix of `size` rows to rank r.
+
+        Returns the rows that were received, by rank.
+        """

@@ -1,4 +1,6 @@
-"""What a rank is doing, read from its stacks so that steps pay nothing; and which ranks hold up the others."""
+"""What a rank is doing, read from its stacks so that steps pay nothing; and which ranks hold up the
+others.
+"""
 
 import enum
 import gc
@@ -47,18 +49,25 @@ def running_function(thread: int) -> FrameType | None:
 
 
 def find_activity(training_thread: int) -> tuple[Activity, str]:
-    """What the training thread does, or the Python functions that TensorFlow calls for it; and that in words."""
+    """What the training thread does, or the Python functions that TensorFlow calls for it; and that
+    in words.
+    """
     found = Activity.GRAPH, "is in a TensorFlow function"
     stacks = {
         thread: [(frame.f_code, line) for frame, line in traceback.walk_stack(innermost)]
         for thread, innermost in current_frames().items()
     }
     own = stacks.pop(training_thread, [])
-    for stack in [*(each for each in stacks.values() if each[-1][0].co_filename.endswith("script_ops.py")), own]:
+    for stack in [
+        *(each for each in stacks.values() if each[-1][0].co_filename.endswith("script_ops.py")),
+        own,
+    ]:
         if any(_WAITS.search(code.co_filename) for code, _ in stack):
             found = Activity.WAITING, "waits for a message"
         elif stack and stack[0][0].co_name != "quick_execute":
-            code, line = next((each for each in stack if not _LIBRARY.search(each[0].co_filename)), stack[0])
+            code, line = next(
+                (each for each in stack if not _LIBRARY.search(each[0].co_filename)), stack[0]
+            )
             return Activity.PYTHON, f"is in {code.co_name}, {code.co_filename[-200:]}:{line}"
     return found
 
@@ -67,6 +76,9 @@ def stalled_ranks(statuses: Mapping[int, Status], size: int) -> dict[int, str]:
     """The ranks that the others wait for, and what they do; all if nothing tells them apart."""
     if silent := [rank for rank in range(size) if rank not in statuses]:
         return dict.fromkeys(silent, "does not answer: it is stopped or unreachable")
-    keys = {rank: (each.activity == Activity.WAITING, each.barriers, each.activity) for rank, each in statuses.items()}
+    keys = {
+        rank: (each.activity == Activity.WAITING, each.barriers, each.activity)
+        for rank, each in statuses.items()
+    }
     lowest = min(keys.values())
     return {rank: statuses[rank].where for rank in range(size) if keys[rank] == lowest}

@@ -9,24 +9,35 @@ import numpy as np
 
 from tfdist.errors import RankMismatchError
 
-_PREAMBLE = re.compile(r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error")
+_PREAMBLE = re.compile(
+    r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error"
+)
 
 
 def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
-    """The error for the purposes of all ranks; for those that have `left`, the text is the reason."""
+    """The error for the purposes of all ranks; for those that have `left`, the text is the
+    reason.
+    """
     gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
-    present = [f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]]
+    present = [
+        f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]
+    ]
     if any(left[rank] and not text.endswith("ended") for rank, text in enumerate(texts)):
-        return RankMismatchError("A rank has failed, and the others cannot continue without it.", ranks="; ".join(gone + present))
+        return RankMismatchError(
+            "A rank has failed, and the others cannot continue without it.",
+            ranks="; ".join(gone + present),
+        )
     return RankMismatchError(
-        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the same data and epochs, and "
-        "pass callbacks that stop training, such as EarlyStopping, on all ranks.",
+        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with "
+        "the same data and epochs, and pass callbacks that stop training, such as EarlyStopping, "
+        "on all ranks.",
         ranks="; ".join(gone + present),
     )
 
 
 def describe_error(error: BaseException) -> str:
-    r"""An error in one short line, for other ranks; TensorFlow gives the cause only after the stack that built the operation.
+    r"""An error in one short line, for other ranks; TensorFlow gives the cause only after the stack
+    that built the operation.
 
     Example:
         >>> describe_error(OSError("Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\n{{node a}} No memory"))
@@ -34,7 +45,8 @@ def describe_error(error: BaseException) -> str:
     """
     lines = re.sub(r"\{\{.*?\}\} ?", "", str(error)).splitlines()
     causes = dict.fromkeys(line.strip() for line in lines if not _PREAMBLE.match(line))
-    causes = causes if "[[" in str(error) else dict.fromkeys(list(causes)[:1])  # only TensorFlow's span several lines
+    # Only TensorFlow's span several lines.
+    causes = causes if "[[" in str(error) else dict.fromkeys(list(causes)[:1])
     return f"{type(error).__name__}: {' '.join(causes or lines[:1])}"[:400]
 
 

@@ -16,7 +16,14 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_messages import Message
-from tfdist.comm.health.activity import Activity, current_frames, find_activity, running_function, stalled_ranks, Status
+from tfdist.comm.health.activity import (
+    Activity,
+    current_frames,
+    find_activity,
+    running_function,
+    stalled_ranks,
+    Status,
+)
 from tfdist.comm.health.consistency import describe_error
 from tfdist.errors import CompilationError, RankMismatchError
 
@@ -25,8 +32,10 @@ _log = logging.getLogger(__name__)
 _DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
 _WARN_AFTER_S = 60.0
 _ANSWER_S = 3.0
-_INTERRUPT_S, _ABORT_S = 1.9, 2.7  # until then a rank may be only slower than the failed one, and about to raise alike
-_LOST_S = 5.0  # in which a call that does not need the lost rank, or that notices the loss, can return
+# Until then a rank may be only slower than the failed one, and about to raise alike.
+_INTERRUPT_S, _ABORT_S = 1.9, 2.7
+# In which a call that does not need the lost rank, or that notices the loss, can return.
+_LOST_S = 5.0
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
 _MAX_NAMED = 8
@@ -52,7 +61,9 @@ class _Failure(NamedTuple):
 
 
 class Monitor:
-    """Ends a job that stalls, and tells ranks that `fit` has raised on another. It sends nothing while training proceeds.
+    """Ends a job that stalls, and tells ranks that `fit` has raised on another.
+
+    It sends nothing while training proceeds.
 
     ```
     no progress    a waiting rank asks all for their status, and names those that are silent or busy
@@ -66,27 +77,41 @@ class Monitor:
     Attributes:
         mailbox: None until the first barrier, and in elastic jobs.
         num_barriers: How many this rank has entered.
-        graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like computing.
-        aborts_on_lost_rank: Whether TensorFlow's collectives are in use, which do not notice that a rank has died.
+        graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like
+            computing.
+        aborts_on_lost_rank: Whether TensorFlow's collectives are in use, which do not notice that a
+            rank has died.
         unwinding: The ranks that have failed but are still in `fit`, as to finish a checkpoint.
     """
 
-    def __init__(self, control: ControlPlane, release: Callable[[int, str], None], *, is_elastic: bool) -> None:
+    def __init__(
+        self, control: ControlPlane, release: Callable[[int, str], None], *, is_elastic: bool
+    ) -> None:
         self._control, self._release, self._is_elastic = control, release, is_elastic
         self.timeout_s = timeout_s(os.environ, STALL_TIMEOUT, _DEFAULT_TIMEOUT_S) or math.inf
         self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
         self.mailbox: Mailbox | None = None
-        self.interrupt, self.graphs_can_block, self.unwinding = control.tensor_interrupt or Interrupt(), True, set[int]()
+        self.interrupt, self.graphs_can_block, self.unwinding = (
+            control.tensor_interrupt or Interrupt(),
+            True,
+            set[int](),
+        )
         self.aborts_on_lost_rank = False
         self._lost_ranks: list[int] = []
         self._blocked_frame: FrameType | None = None
         self._blocked_s = 0.0
         self.waiting: Wait | None = None
-        self.num_barriers = self._steps = self._finished_steps = 0  # steps since the last barrier, and in this `fit`
+        # Steps since the last barrier, and in this `fit`.
+        self.num_barriers = self._steps = self._finished_steps = 0
         self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
         self._function: FrameType | None = None
-        self._method, self._have_all_entered, self._training_thread = "", False, threading.get_ident()
-        self._fit, self._reason = [0, 0], ""  # a `fit` is known by the barriers before it, and the attempts since the last one
+        self._method, self._have_all_entered, self._training_thread = (
+            "",
+            False,
+            threading.get_ident(),
+        )
+        # A `fit` is known by the barriers before it, and the attempts since the last one.
+        self._fit, self._reason = [0, 0], ""
         self._failures: dict[int, _Failure] = {}
         self._statuses: dict[int, Status] = {}
         self._stop_steps: dict[int, int] = {}
@@ -103,8 +128,11 @@ class Monitor:
         self._thread.join(_ANSWER_S)
 
     @contextlib.contextmanager
-    def watching(self, method: str, is_in_step: Callable[[BaseException], bool]) -> Iterator[Callable[[BaseException], None]]:
-        """The context of a Keras method; yields a function that announces its error before the context ends.
+    def watching(
+        self, method: str, is_in_step: Callable[[BaseException], bool]
+    ) -> Iterator[Callable[[BaseException], None]]:
+        """The context of a Keras method; yields a function that announces its error before the
+        context ends.
 
         `is_in_step` says whether an error may have left a step's collectives unfinished.
         """
@@ -113,17 +141,31 @@ class Monitor:
             if self._method == "fit" and self.mailbox is not None:
                 self._method, self._reason = "", describe_error(error)
                 compile_s = self._idle_s if isinstance(error, CompilationError) else 0.0
-                failure = _Failure(self._fit, self.num_barriers, self._steps, self._reason, is_in_step(error), compile_s)
+                failure = _Failure(
+                    self._fit,
+                    self.num_barriers,
+                    self._steps,
+                    self._reason,
+                    is_in_step(error),
+                    compile_s,
+                )
                 self._outgoing.append({"failed": failure})
 
         if self._method:
             yield lambda error: None
             return
         if method == "fit":
-            self._fit = [self.num_barriers, self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0]
+            self._fit = [
+                self.num_barriers,
+                self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0,
+            ]
             self._steps, self._finished_steps, self._stop_steps = 0, 0, {}
         self._note_progress()
-        self._method, self._have_all_entered, self._training_thread = method, False, threading.get_ident()
+        self._method, self._have_all_entered, self._training_thread = (
+            method,
+            False,
+            threading.get_ident(),
+        )
         try:
             yield announce
         except BaseException as error:
@@ -157,7 +199,10 @@ class Monitor:
         self._steps += 1
 
     def end_local_step(self, *, wants_barrier: bool) -> bool:
-        """Whether all ranks hold a barrier after this step. When one wants to, each names its next step, and the latest counts."""
+        """Whether all ranks hold a barrier after this step.
+
+        When one wants to, each names its next step, and the latest counts.
+        """
         if wants_barrier and self.mailbox is not None:
             self._propose_stop()
         with self._lock:
@@ -179,12 +224,18 @@ class Monitor:
         self._function = None
 
     def _note_calls(self) -> None:
-        """A rank that goes from one TensorFlow function to the next, as in a callback, does not hang in a collective."""
+        """A rank that goes from one TensorFlow function to the next, as in a callback, does not
+        hang in a collective.
+        """
         if (function := running_function(self._training_thread)) is not self._function:
             self._function, self._called_s, self._stuck_s = function, self._idle_s, 0.0
 
     def _current_failures(self) -> list[tuple[int, _Failure]]:
-        return [(rank, each) for rank, each in self._failures.items() if each.fit == self._fit and self._method == "fit"]
+        return [
+            (rank, each)
+            for rank, each in self._failures.items()
+            if each.fit == self._fit and self._method == "fit"
+        ]
 
     def _is_past(self, failure: _Failure) -> bool:
         return (self.num_barriers, self._steps) > (failure.barriers, failure.steps)
@@ -222,7 +273,8 @@ class Monitor:
             case {"status": status}:
                 self._statuses[rank] = Status(*status)
             case {"failed": failure}:
-                self._failures = {**self._failures, rank: _Failure(*failure)}  # the training thread may be iterating
+                # The training thread may be iterating.
+                self._failures = {**self._failures, rank: _Failure(*failure)}
                 self.unwinding.add(rank)
             case {"lost": _}:
                 self._lost_ranks.append(rank)
@@ -237,45 +289,75 @@ class Monitor:
                 self._abort(reason, tells_others=False)
 
     def _check_failures(self) -> None:
-        number, wait = self.num_barriers, self.waiting  # read first, or they might be of the next `fit`
+        # Read first, or they might be of the next `fit`.
+        number, wait = self.num_barriers, self.waiting
         failures = self._current_failures()
         if wait is not None:
             self._stuck_s += _POLL_S * bool(failures)
-            number += wait.is_request  # it is served in the next barrier, which the failed rank's script may soon enter
+            # It is served in the next barrier, which the failed rank's script may soon enter.
+            number += wait.is_request
             for rank, failure in failures:
-                if number > failure.barriers and (not wait.is_request or self._stuck_s > _INTERRUPT_S):
+                if number > failure.barriers and (
+                    not wait.is_request or self._stuck_s > _INTERRUPT_S
+                ):
                     self._send({"release": number, "fit": failure.fit}, rank)
-        elif needed := [(rank, each) for rank, each in failures if each.in_step or self._is_past(each)]:
+        elif needed := [
+            (rank, each) for rank, each in failures if each.in_step or self._is_past(each)
+        ]:
             self._note_calls()
             (rank, failure), activity = needed[0], self._status().activity
-            is_stuck = activity == Activity.WAITING or (activity == Activity.GRAPH and failure.in_step and self.graphs_can_block)
+            is_stuck = activity == Activity.WAITING or (
+                activity == Activity.GRAPH and failure.in_step and self.graphs_can_block
+            )
             self._stuck_s = self._stuck_s + _POLL_S if is_stuck else 0.0
-            if self._stuck_s > _INTERRUPT_S and activity == Activity.WAITING and not self.interrupt.reason:
+            if (
+                self._stuck_s > _INTERRUPT_S
+                and activity == Activity.WAITING
+                and not self.interrupt.reason
+            ):
                 self.interrupt.reason = f"rank {rank} left ({failure.reason})"
-            # What does not compile fails on all ranks, so these get twice the time that the first one took.
-            elif self._stuck_s > max(_ABORT_S, failure.compile_s if activity == Activity.GRAPH else 0):
-                self._abort(f"Rank {rank} failed ({failure.reason}) while the others wait in a step; aborting the job.")
+            # What does not compile fails on all ranks, so these get twice the time that the first
+            # one took.
+            elif self._stuck_s > max(
+                _ABORT_S, failure.compile_s if activity == Activity.GRAPH else 0
+            ):
+                self._abort(
+                    f"Rank {rank} failed ({failure.reason}) while the others wait in a step; "
+                    "aborting the job."
+                )
 
     def _check_lost_ranks(self) -> None:
         if not (self.aborts_on_lost_rank and self._lost_ranks):
             return
         frame = current_frames().get(self._training_thread)
-        if frame is None or frame is not self._blocked_frame or self._status().activity == Activity.PYTHON:
+        if (
+            frame is None
+            or frame is not self._blocked_frame
+            or self._status().activity == Activity.PYTHON
+        ):
             self._blocked_frame = frame
             self._blocked_s = 0.0
             return
         self._blocked_s += _POLL_S
         if self._blocked_s > _LOST_S:
-            self._abort(f"Rank {self._lost_ranks[0]} has died or is unreachable while the others wait in a step; aborting the job.")
+            self._abort(
+                f"Rank {self._lost_ranks[0]} has died or is unreachable while the others wait in "
+                "a step; aborting the job."
+            )
 
     def _check_stall(self) -> None:
         wait, idle_s, rank = self.waiting, self._idle_s, self._control.rank
         # Outside of Keras's methods, and until all have entered one, a rank may be working alone.
-        is_limited = not self._is_elastic and ((self._method and self._have_all_entered) or (self._is_explicit and wait))
-        if is_limited and wait is None and idle_s > self.timeout_s / 2:  # no sooner, so that steps pay nothing
+        is_limited = not self._is_elastic and (
+            (self._method and self._have_all_entered) or (self._is_explicit and wait)
+        )
+        # No sooner, so that steps pay nothing.
+        if is_limited and wait is None and idle_s > self.timeout_s / 2:
             self._note_calls()
             is_limited = idle_s > self._called_s + self.timeout_s / 2
-        is_overdue = is_limited and idle_s > max(self.timeout_s, self._asked_s + self.timeout_s / 10)
+        is_overdue = is_limited and idle_s > max(
+            self.timeout_s, self._asked_s + self.timeout_s / 10
+        )
         if not (is_overdue or (wait and self._asked_s <= _WARN_AFTER_S < idle_s)):
             return
         self._asked_s = idle_s
@@ -284,15 +366,32 @@ class Monitor:
         stalled = self._find_stalled()
         if self._idle_s < idle_s or self._stopped.is_set():
             return
-        whom = ", ".join(f"rank {other} ({what})" for other, what in list(stalled.items())[:_MAX_NAMED]) or "other ranks"
-        is_alive = wait and wait.leaves and stalled.keys() <= self._statuses.keys()  # the chief may save for long
-        if is_overdue and not is_alive and all(each.idle_s > self.timeout_s for each in self._statuses.values()):
+        whom = (
+            ", ".join(
+                f"rank {other} ({what})" for other, what in list(stalled.items())[:_MAX_NAMED]
+            )
+            or "other ranks"
+        )
+        # The chief may save for long.
+        is_alive = wait and wait.leaves and stalled.keys() <= self._statuses.keys()
+        if (
+            is_overdue
+            and not is_alive
+            and all(each.idle_s > self.timeout_s for each in self._statuses.values())
+        ):
             self._abort(
-                f"Rank {rank} has waited {self.timeout_s:g} s for {whom}; aborting the job. If it is only slow, raise "
-                f"{STALL_TIMEOUT} or `tfdist run --stall-timeout`; 0 is no limit."
+                f"Rank {rank} has waited {self.timeout_s:g} s for {whom}; aborting the job. If it "
+                f"is only slow, raise {STALL_TIMEOUT} or `tfdist run --stall-timeout`; 0 is no "
+                "limit."
             )
         elif wait and not is_overdue:
-            _log.warning("Rank %d has waited %g s for %s, about to: %s.", rank, _WARN_AFTER_S, whom, wait.purpose)
+            _log.warning(
+                "Rank %d has waited %g s for %s, about to: %s.",
+                rank,
+                _WARN_AFTER_S,
+                whom,
+                wait.purpose,
+            )
 
     def _find_stalled(self) -> dict[int, str]:
         self._statuses = {self._control.rank: self._status()}

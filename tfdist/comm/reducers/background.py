@@ -27,20 +27,29 @@ _MAX_IN_FLIGHT = 2
 class BlockingAllReduce:
     """Adapts a backend's own all-reduce to the interface of `PlannedAllReduce`."""
 
-    _numbers = itertools.count()  # Horovod matches operations by name in the whole process, and learns it only in a graph
+    # Horovod matches operations by name in the whole process, and learns it only in a graph.
+    _numbers = itertools.count()
 
     def __init__(self, backend: Backend) -> None:
-        name, signature = f"tfdist.delayed.{next(self._numbers)}", [tf.TensorSpec([None], tf.float32)]
-        self._all_reduce = tf.function(lambda tensor: backend.all_reduce([tensor], name)[0], signature, autograph=False)
+        name, signature = (
+            f"tfdist.delayed.{next(self._numbers)}",
+            [tf.TensorSpec([None], tf.float32)],
+        )
+        self._all_reduce = tf.function(
+            lambda tensor: backend.all_reduce([tensor], name)[0], signature, autograph=False
+        )
 
     def begin(self, array: np.ndarray) -> types.SimpleNamespace:
-        return types.SimpleNamespace(array=self._all_reduce(tf.constant(array)).numpy(), left=0)  # like a finished `Flow`
+        # Like a finished `Flow`.
+        return types.SimpleNamespace(array=self._all_reduce(tf.constant(array)).numpy(), left=0)
 
     def progress(self) -> None:
         """Does nothing, since `begin` has finished the all-reduce."""
 
 
-_InFlight = collections.deque[tuple[Flow | types.SimpleNamespace, concurrent.futures.Future[np.ndarray]]]
+_InFlight = collections.deque[
+    tuple[Flow | types.SimpleNamespace, concurrent.futures.Future[np.ndarray]]
+]
 
 
 class BackgroundReducer(BucketReducer):
@@ -52,25 +61,34 @@ class BackgroundReducer(BucketReducer):
     the wire                always busy: the next all-reduce starts while the last messages of the previous one are in flight
     ```
 
-    TensorFlow has as many threads as cores, and all may be busy with long operations when a bucket is ready; this thread waits for
-    none of them, nor between two buckets. TensorFlow's threads do not wait for it before all buckets are packed. The executor has
-    the buckets packed, and so all-reduced, in the same order on all ranks.
+    TensorFlow has as many threads as cores, and all may be busy with long operations when a bucket
+    is ready; this thread waits for none of them, nor between two buckets. TensorFlow's threads do
+    not wait for it before all buckets are packed. The executor has the buckets packed, and so
+    all-reduced, in the same order on all ranks.
     """
 
     def __init__(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
         self._all_reduce = all_reduce
         self._packer = Packer()
         self._numbers = itertools.count()
-        self._last: Callable[[], concurrent.futures.Future[np.ndarray] | None] = lambda: None  # weak, like all that holds a buffer
+        # Weak, like all that holds a buffer.
+        self._last: Callable[[], concurrent.futures.Future[np.ndarray] | None] = lambda: None
         self._started: dict[int, concurrent.futures.Future[np.ndarray]] = {}
-        self._queue: queue.SimpleQueue[tuple[np.ndarray | None, concurrent.futures.Future[Any]]] = queue.SimpleQueue()
-        # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer that never answers.
+        self._queue: queue.SimpleQueue[tuple[np.ndarray | None, concurrent.futures.Future[Any]]] = (
+            queue.SimpleQueue()
+        )
+        # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer
+        # that never answers.
         threading.Thread(target=self._work, daemon=True, name="tfdist-send").start()
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         number = self._packer.pack_then(self._start, values, tf.int64)(None)
         dtype = values[0][0].dtype
-        total = yield Message(lambda name: tf.numpy_function(self._wait, [number], dtype, name=name), number, is_started=True)
+        total = yield Message(
+            lambda name: tf.numpy_function(self._wait, [number], dtype, name=name),
+            number,
+            is_started=True,
+        )
         total.set_shape([None])
         return unpack(total, [copies[0] for copies in values])
 
@@ -88,7 +106,9 @@ class BackgroundReducer(BucketReducer):
         return future
 
     def stop(self) -> None:
-        """Waits until nothing is in flight, and discards the results: they have failed with a lost rank, or are not needed."""
+        """Waits until nothing is in flight, and discards the results: they have failed with a lost
+        rank, or are not needed.
+        """
         stopped = concurrent.futures.Future[None]()
         self._queue.put((None, stopped))
         stopped.result()
@@ -123,7 +143,8 @@ class BackgroundReducer(BucketReducer):
             else:
                 self._progress(in_flight)
 
-    # Separate methods, so that no local variable of `_work` holds an array: a buffer is reused only once nothing refers to it.
+    # Separate methods, so that no local variable of `_work` holds an array: a buffer is reused only
+    # once nothing refers to it.
 
     def _start_next(self, in_flight: _InFlight) -> None:
         packed, future = self._queue.get()

@@ -37,7 +37,8 @@ FlatSteps = Generator[Message, tf.Tensor, tf.Tensor]
 class BucketReducer(abc.ABC):
     """An algorithm that all-reduces a bucket of tensors.
 
-    It is a generator, so that the executor can order the messages of all ranks, and work on one bucket while another is in flight:
+    It is a generator, so that the executor can order the messages of all ranks, and work on one
+    bucket while another is in flight:
 
     ```
     steps = reducer.steps(values)
@@ -47,7 +48,8 @@ class BucketReducer(abc.ABC):
 
     Attributes:
         start_step: The first step in which it is used; earlier gradients are all-reduced exactly.
-        is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of earlier steps.
+        is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of
+            earlier steps.
     """
 
     start_step = 0
@@ -58,7 +60,8 @@ class BucketReducer(abc.ABC):
         """Yields the messages, and returns the sum of each value over all copies of all ranks.
 
         Args:
-            values: Each value's copies on this rank's devices; all of one dtype out of the backend's `sum_dtypes`.
+            values: Each value's copies on this rank's devices; all of one dtype out of the
+                backend's `sum_dtypes`.
             state: This bucket's variables, for reducers that keep residuals from step to step.
         """
 
@@ -67,7 +70,10 @@ class BucketReducer(abc.ABC):
         return self.steps(values)
 
 
-def run_steps(steps: Generator[Message, tf.Tensor, _Result], send: Callable[[Callable[[str], tf.Tensor]], tf.Tensor]) -> _Result:
+def run_steps(
+    steps: Generator[Message, tf.Tensor, _Result],
+    send: Callable[[Callable[[str], tf.Tensor]], tf.Tensor],
+) -> _Result:
     """Has `send` run each message in turn, where there are no buckets to interleave."""
     reply = None
     while True:
@@ -79,19 +85,28 @@ def run_steps(steps: Generator[Message, tf.Tensor, _Result], send: Callable[[Cal
 
 
 def when_due(
-    reducer: BucketReducer, state: ReducerState | None, reduce: Callable[[ReducerState | None], list[tf.Tensor]]
+    reducer: BucketReducer,
+    state: ReducerState | None,
+    reduce: Callable[[ReducerState | None], list[tf.Tensor]],
 ) -> list[tf.Tensor]:
     """Calls `reduce` with the state from the reducer's `start_step` on, and with None before."""
     if state is None or not reducer.start_step:
         return reduce(state)
     with tf.device("CPU:0"):
-        is_due = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1) > reducer.start_step
+        is_due = (
+            state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1)
+            > reducer.start_step
+        )
     return tf.nest.flatten(tf.cond(is_due, lambda: reduce(state), lambda: reduce(None)))
 
 
 def is_worth_compressing(tensors: Sequence[tf.Tensor]) -> bool:
     """Whether a bucket is of float32, and large enough."""
-    return tensors[0].dtype == tf.float32 and are_known(tensors) and sum(map(size_bytes, tensors)) >= _WORTH_COMPRESSING_BYTES
+    return (
+        tensors[0].dtype == tf.float32
+        and are_known(tensors)
+        and sum(map(size_bytes, tensors)) >= _WORTH_COMPRESSING_BYTES
+    )
 
 
 def are_known(tensors: Sequence[tf.Tensor]) -> bool:

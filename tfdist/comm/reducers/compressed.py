@@ -13,7 +13,9 @@ ALIGNED_ELEMENTS = 16
 
 
 class CompressedCollectives:
-    """Sums flat float32 tensors over one rank of each of H hosts, `across`; each is the sum over the ranks `inside` its host.
+    """Sums flat float32 tensors over one rank of each of H hosts, `across`.
+
+    Each is the sum over the ranks `inside` its host.
 
     ```
     reduce-scatter    encode H rows, all-to-all, decode, add in float32      each element is rounded once
@@ -23,26 +25,40 @@ class CompressedCollectives:
     With error feedback a rank keeps the residuals of what it encodes, on `device` if one is given.
     """
 
-    def __init__(self, inside: Subgroup, across: Subgroup, compressor: Compressor, device: str = "") -> None:
+    def __init__(
+        self, inside: Subgroup, across: Subgroup, compressor: Compressor, device: str = ""
+    ) -> None:
         self.inside, self.across, self._compressor, self.device = inside, across, compressor, device
         self._divisor = inside.size * across.size if compressor.divide_first else 1
 
     def reduce_scatter(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
         """This rank's part, out of H equal ones, of the sum of `length` elements."""
         hosts = self.across.size
-        total = yield from self._sum_rows(_widened(tf.reshape(flat, [hosts, length // hosts]), self._width(length)), state)
+        total = yield from self._sum_rows(
+            _widened(tf.reshape(flat, [hosts, length // hosts]), self._width(length)), state
+        )
         return self._finish(total, length // hosts)
 
     def all_reduce(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
         """The sum of `length` elements."""
         hosts, width = self.across.size, self._width(length)
-        total = yield from self._sum_rows(tf.reshape(_widened(tf.reshape(flat, [1, length]), hosts * width), [hosts, width]), state)
+        total = yield from self._sum_rows(
+            tf.reshape(_widened(tf.reshape(flat, [1, length]), hosts * width), [hosts, width]),
+            state,
+        )
         wire = tf.reshape(self._encode(total, state, "total"), [-1])
         gathered = yield Message(lambda name: self.across.all_gather(wire, name))
-        return self._finish(tf.reshape(self._compressor.decode(tf.reshape(gathered, [hosts, -1]), width), [hosts, width]), length)
+        return self._finish(
+            tf.reshape(
+                self._compressor.decode(tf.reshape(gathered, [hosts, -1]), width), [hosts, width]
+            ),
+            length,
+        )
 
     def create_residuals(self, length: int, state: ReducerState, *, gathers: bool) -> None:
-        """Creates those of a reduce-scatter, or if it `gathers` of an all-reduce, before it is traced."""
+        """Creates those of a reduce-scatter, or if it `gathers` of an all-reduce, before it is
+        traced.
+        """
         if self._compressor.keeps_error:
             self._residual(state, "rows", [self.across.size, self._width(length)])
             if gathers:
@@ -54,7 +70,10 @@ class CompressedCollectives:
     def _sum_rows(self, rows: tf.Tensor, state: ReducerState) -> FlatSteps:
         wire = self._encode(rows if self._divisor == 1 else rows / self._divisor, state, "rows")
         received = yield Message(lambda name: self.across.all_to_all(wire, name), wire)
-        return tf.reshape(tf.reduce_sum(self._compressor.decode(received, rows.shape[1]), axis=0), [1, rows.shape[1]])
+        return tf.reshape(
+            tf.reduce_sum(self._compressor.decode(received, rows.shape[1]), axis=0),
+            [1, rows.shape[1]],
+        )
 
     def _finish(self, rows: tf.Tensor, length: int) -> tf.Tensor:
         flat = tf.reshape(rows, [-1])
@@ -62,7 +81,13 @@ class CompressedCollectives:
         return flat if self._divisor == 1 else flat * self._divisor
 
     def _residual(self, state: ReducerState, name: str, shape: Sequence[int]) -> tf.Variable:
-        return state.variable(name, lambda: tf.zeros(shape), is_residual=True, device=self.device or "CPU:0", shape=shape)
+        return state.variable(
+            name,
+            lambda: tf.zeros(shape),
+            is_residual=True,
+            device=self.device or "CPU:0",
+            shape=shape,
+        )
 
     def _encode(self, x: tf.Tensor, state: ReducerState, name: str) -> tf.Tensor:
         if not self._compressor.keeps_error:
@@ -71,34 +96,48 @@ class CompressedCollectives:
         x = x + residual
         wire = self._compressor.encode(x)
         error = x - self._compressor.decode(wire, x.shape[1])
-        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))  # infinity and NaN were sent as such
+        # Infinity and NaN were sent as such.
+        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))
         return wire
 
 
 class CompressedReduceScatter:
-    """Gives each rank its shard of a sum over all ranks: exactly within hosts, then compressed between them.
+    """Gives each rank its shard of a sum over all ranks: exactly within hosts, then compressed
+    between them.
 
     Args:
         collectives: Between hosts.
-        order: With a shard for each rank of the job, the ranks by local rank and then by host. None if each host has all shards.
+        order: With a shard for each rank of the job, the ranks by local rank and then by host. None
+            if each host has all shards.
     """
 
     def __init__(self, collectives: CompressedCollectives, order: list[int] | None) -> None:
         self._collectives, self._inside, self._order = collectives, collectives.inside, order
 
     def create_residuals(self, length: int, state: ReducerState) -> None:
-        """Creates those for a tensor of some length, so that they can be rescaled in a graph that is traced before `steps`."""
-        self._collectives.create_residuals(length // self._inside.size, self._scope(state), gathers=self._order is None)
+        """Creates those for a tensor of some length, so that they can be rescaled in a graph that
+        is traced before `steps`.
+        """
+        self._collectives.create_residuals(
+            length // self._inside.size, self._scope(state), gathers=self._order is None
+        )
 
     def steps(self, flat: tf.Tensor, state: ReducerState) -> FlatSteps:
         """Yields the messages, and returns this rank's shard out of equal ones."""
-        collectives, order, length = self._collectives, self._order, flat.shape[0] // self._inside.size
+        collectives, order, length = (
+            self._collectives,
+            self._order,
+            flat.shape[0] // self._inside.size,
+        )
         if order is not None and order != sorted(order):
             flat = tf.reshape(tf.gather(tf.reshape(flat, [len(order), -1]), order), [-1])
 
         def within_host(name: str) -> tf.Tensor:
-            # The host backends add in place. A snapshot copies only a buffer that something else uses.
-            return self._inside.reduce_scatter(flat if collectives.device else tf.raw_ops.Snapshot(input=flat), name)
+            # The host backends add in place. A snapshot copies only a buffer that something else
+            # uses.
+            return self._inside.reduce_scatter(
+                flat if collectives.device else tf.raw_ops.Snapshot(input=flat), name
+            )
 
         part = (yield Message(within_host, flat)) if self._inside.size > 1 else flat
         between_hosts = collectives.all_reduce if order is None else collectives.reduce_scatter

@@ -11,7 +11,8 @@ from tfdist.comm.tensors import Copies
 
 
 class DeviceReducer(BucketReducer):
-    """All-reduces a bucket in one call over all devices of all ranks, each of which keeps its result; NCCL knows their topology.
+    """All-reduces a bucket in one call over all devices of all ranks, each of which keeps its
+    result; NCCL knows their topology.
 
     Args:
         backend: Connects the first devices of the ranks.
@@ -19,14 +20,18 @@ class DeviceReducer(BucketReducer):
         everyone: All devices of all ranks; None under Horovod, which knows one device per process.
     """
 
-    def __init__(self, backend: Backend, local: LocalDevices, everyone: CollectiveGroup | None) -> None:
+    def __init__(
+        self, backend: Backend, local: LocalDevices, everyone: CollectiveGroup | None
+    ) -> None:
         self._backend, self._local, self._everyone = backend, local, everyone
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         everyone = self._everyone
         if everyone is not None and len(values[0]) > 1 and not tf.executing_eagerly():
             packed = join_on_devices(everyone.devices, values)
-            return split_on_devices((yield Message(lambda name: everyone.all_reduce(packed, name))), values)
+            return split_on_devices(
+                (yield Message(lambda name: everyone.all_reduce(packed, name))), values
+            )
         values = [[total] for total in self._local.all_reduce(values)]
         packed = join_on_devices([self._local.first], values)
         totals = yield Message(lambda name: self._backend.all_reduce(packed, name))
@@ -41,4 +46,8 @@ class AfterLocalSum(BucketReducer):
         self.start_step, self.is_low_rank = reducer.start_step, reducer.is_low_rank
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
-        return (yield from self._reducer.steps([[total] for total in self._local.all_reduce(values)], state))
+        return (
+            yield from self._reducer.steps(
+                [[total] for total in self._local.all_reduce(values)], state
+            )
+        )

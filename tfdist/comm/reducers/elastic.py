@@ -21,7 +21,8 @@ from tfdist.compression.base import Compressor
 class ElasticReducer(BucketReducer):
     """Compresses from the first `connect` on, with residuals that fit any topology.
 
-    Encoded messages use TCP under every backend: the subgroups of MPI and Horovod do not survive the loss of a rank.
+    Encoded messages use TCP under every backend: the subgroups of MPI and Horovod do not survive
+    the loss of a rank.
     """
 
     def __init__(self, compression: str | PowerSGD, exact: BucketReducer, device: str = "") -> None:
@@ -33,7 +34,9 @@ class ElasticReducer(BucketReducer):
             self.start_step, self.is_low_rank = compression.start_step, True
 
     def connect(self, mesh: Mesh, ranks: Sequence[int], topology: Topology) -> None:
-        """Continues with these mesh ranks, all of which call it; graphs must then be traced again."""
+        """Continues with these mesh ranks, all of which call it; graphs must then be traced
+        again.
+        """
         self.is_connected = True
         if self.is_low_rank:
             return
@@ -54,27 +57,44 @@ class ElasticReducer(BucketReducer):
             return LowRankReducer(self._compression, self._exact, self._device).steps(values, state)
         compressor = COMPRESSORS[self._compression]()
         if compressor.keeps_error:
-            return self._with_error_feedback(values, _ErrorRecorder(compressor), state or ReducerState())
+            return self._with_error_feedback(
+                values, _ErrorRecorder(compressor), state or ReducerState()
+            )
         return self._encoded(values, compressor)
 
     def _encoded(self, values: list[Copies], compressor: Compressor) -> Steps:
-        steps, reply = HierarchicalReducer(self._subgroups[0], self._subgroups[1], compressor, self._device).steps(values), None
+        steps, reply = (
+            HierarchicalReducer(
+                self._subgroups[0], self._subgroups[1], compressor, self._device
+            ).steps(values),
+            None,
+        )
         try:
             while True:
-                reply = yield steps.send(reply)._replace(in_order=True)  # Horovod would impose no order
+                # Horovod would impose no order.
+                reply = yield steps.send(reply)._replace(in_order=True)
         except StopIteration as end:
             return list(end.value)
 
-    def _with_error_feedback(self, values: list[Copies], recorder: "_ErrorRecorder", state: ReducerState) -> Steps:
-        """Keeps the errors of both encodings at their places in the whole bucket, whose shards move when ranks change."""
+    def _with_error_feedback(
+        self, values: list[Copies], recorder: "_ErrorRecorder", state: ReducerState
+    ) -> Steps:
+        """Keeps the errors of both encodings at their places in the whole bucket, whose shards move
+        when ranks change.
+        """
         inside, across, local = self._subgroups[0], self._subgroups[1], sum_copies(values)
         flat = join(local)
-        residual = state.variable("bucket", lambda: tf.zeros(flat.shape), is_residual=True, device=self._device or "CPU:0")
+        residual = state.variable(
+            "bucket", lambda: tf.zeros(flat.shape), is_residual=True, device=self._device or "CPU:0"
+        )
         (total,) = yield from self._encoded([[flat + residual]], recorder)
         of_rows, of_sum = recorder.errors
-        error = tf.reshape(_as_row(of_rows + _as_row(of_sum, across), inside), [-1])[: flat.shape[0]]
+        error = tf.reshape(_as_row(of_rows + _as_row(of_sum, across), inside), [-1])[
+            : flat.shape[0]
+        ]
         error = error * (inside.size * across.size) if recorder.divide_first else error
-        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))  # infinity and NaN were sent as such
+        # Infinity and NaN were sent as such.
+        residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))
         return split(total, local)
 
 

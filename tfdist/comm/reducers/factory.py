@@ -38,22 +38,38 @@ class ReducerFactory:
             return exact
         if isinstance(self.compression, PowerSGD):
             return LowRankReducer(self.compression, exact, self.device)
-        return HierarchicalReducer(*create_subgroups(self.backend, self.topology), COMPRESSORS[self.compression](), self.device)
+        return HierarchicalReducer(
+            *create_subgroups(self.backend, self.topology),
+            COMPRESSORS[self.compression](),
+            self.device,
+        )
 
     def to_owners(self, groups: Groups) -> OwnerReducer:
         """The reducer for sharding within groups, which are all ranks, or those of each host."""
         inside = create_subgroup(self.backend, groups)
-        across = create_subgroup(self.backend, list(zip(*groups, strict=True))) if len(groups) > 1 else None
+        across = (
+            create_subgroup(self.backend, list(zip(*groups, strict=True)))
+            if len(groups) > 1
+            else None
+        )
         return OwnerReducer(inside, across, self.reduce_scatter(groups))
 
     def reduce_scatter(self, groups: Groups) -> CompressedReduceScatter | None:
         """The compressed one for such groups; None without an elementwise compressor."""
         if not self._compresses or isinstance(self.compression, PowerSGD):
             return None
-        hosts, peers = by_host(self.topology, groups) if len(groups) == 1 else (groups, list(zip(*groups, strict=True)))
+        hosts, peers = (
+            by_host(self.topology, groups)
+            if len(groups) == 1
+            else (groups, list(zip(*groups, strict=True)))
+        )
         inside, across = create_subgroup(self.backend, hosts), create_subgroup(self.backend, peers)
-        collectives = CompressedCollectives(inside, across, COMPRESSORS[self.compression](), self.device)
-        return CompressedReduceScatter(collectives, list(itertools.chain(*peers)) if len(groups) == 1 else None)
+        collectives = CompressedCollectives(
+            inside, across, COMPRESSORS[self.compression](), self.device
+        )
+        return CompressedReduceScatter(
+            collectives, list(itertools.chain(*peers)) if len(groups) == 1 else None
+        )
 
     def within(self, groups: Groups, rank: int) -> SubgroupReducer:
         """The all-reduce of gradients within this rank's group, through host memory."""

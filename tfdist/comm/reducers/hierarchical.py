@@ -12,13 +12,24 @@ from tfdist.compression.base import Compressor
 class HierarchicalReducer(BucketReducer):
     """Reduce-scatter inside each host, all-reduce of each shard across hosts, all-gather inside.
 
-    `inside` is the ranks of this host; `across` is those with this local rank on each host. Only messages across are compressed,
-    and each element is rounded twice, whatever the number of ranks. Given a `device`, buckets and residuals stay there.
+    `inside` is the ranks of this host; `across` is those with this local rank on each host. Only
+    messages across are compressed, and each element is rounded twice, whatever the number of ranks.
+    Given a `device`, buckets and residuals stay there.
     """
 
-    def __init__(self, inside: Subgroup, across: Subgroup, compressor: Compressor | None = None, device: str = "") -> None:
+    def __init__(
+        self,
+        inside: Subgroup,
+        across: Subgroup,
+        compressor: Compressor | None = None,
+        device: str = "",
+    ) -> None:
         self._inside, self._across, self._device = inside, across, device
-        self._compressed = None if compressor is None else CompressedCollectives(inside, across, compressor, device)
+        self._compressed = (
+            None
+            if compressor is None
+            else CompressedCollectives(inside, across, compressor, device)
+        )
         self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, on_device=bool(device))
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:

@@ -15,7 +15,8 @@ MAX_UNROLLED_RANK = 8
 
 
 class LowRankReducer(BucketReducer):
-    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`; given a `device`, without waiting for the host.
+    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`; given a `device`, without
+    waiting for the host.
 
     ```
     gradients of a bucket   matrices            others
@@ -35,11 +36,18 @@ class LowRankReducer(BucketReducer):
         for index, copies in enumerate(values):
             shape = self._settings.matrix_shape(copies[0].shape)
             if shape is not None:
-                matrices[index] = _Matrix(self._settings, copies, shape, state.within(str(index)), self._device)
+                matrices[index] = _Matrix(
+                    self._settings, copies, shape, state.within(str(index)), self._device
+                )
         if not matrices:
             return (yield from self._exact.steps(values))
-        others = iter(sum_copies([copies for index, copies in enumerate(values) if index not in matrices]))
-        sent = [matrices[index].project() if index in matrices else next(others) for index in range(len(values))]
+        others = iter(
+            sum_copies([copies for index, copies in enumerate(values) if index not in matrices])
+        )
+        sent = [
+            matrices[index].project() if index in matrices else next(others)
+            for index in range(len(values))
+        ]
         sums = yield from self._exact.steps([[tensor] for tensor in sent])
         own = [matrix.project_back(sums[index]) for index, matrix in matrices.items()]
         found = yield from self._exact.steps([[product] for product in own])
@@ -57,10 +65,18 @@ class _Matrix:
     ```
     """
 
-    def __init__(self, settings: PowerSGD, copies: Copies, shape: tuple[int, int], state: ReducerState, device: str) -> None:
+    def __init__(
+        self,
+        settings: PowerSGD,
+        copies: Copies,
+        shape: tuple[int, int],
+        state: ReducerState,
+        device: str,
+    ) -> None:
         self._settings, self._copies, self._shape = settings, copies, shape
         self._is_on_device = bool(device)
-        self._device = device or copies[0].device or "CPU:0"  # of a matrix on a GPU, only the messages leave it
+        # Of a matrix on a GPU, only the messages leave it.
+        self._device = device or copies[0].device or "CPU:0"
         self._variable = functools.partial(state.variable, device=self._device)
         self._residual: list[tf.Variable] = []
 
@@ -91,20 +107,35 @@ class _Matrix:
         """The approximate sum of M, given the sum of M' P."""
         with tf.device(self._device):
             is_finite = tf.reduce_all(tf.math.is_finite(product))
-            # Infinity and NaN were sent as such: all ranks skip such a step, and it leaves no state.
+            # Infinity and NaN were sent as such: all ranks skip such a step, and it leaves no
+            # state.
             if self._is_on_device:
                 self._save_state(product, lambda new, old: tf.where(is_finite, new, old))
             else:
-                tf.cond(is_finite, lambda: self._save_state(product, lambda new, old: new), lambda: tf.zeros([]))
-            return tf.reshape(tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape)
+                tf.cond(
+                    is_finite,
+                    lambda: self._save_state(product, lambda new, old: new),
+                    lambda: tf.zeros([]),
+                )
+            return tf.reshape(
+                tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape
+            )
 
     def _orthogonalize(self, matrix: tf.Tensor) -> tf.Tensor:
         """TensorFlow's GPU kernel for QR runs on the host."""
         is_unrolled = self._is_on_device and self._settings.rank <= MAX_UNROLLED_RANK
-        return householder_basis(tf.convert_to_tensor(matrix)) if is_unrolled else tf.linalg.qr(matrix)[0]
+        return (
+            householder_basis(tf.convert_to_tensor(matrix))
+            if is_unrolled
+            else tf.linalg.qr(matrix)[0]
+        )
 
-    def _save_state(self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]) -> tf.Tensor:
-        for variable, value in zip(self._residual, (self._matrix, self._basis, self._own), strict=False):
+    def _save_state(
+        self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]
+    ) -> tf.Tensor:
+        for variable, value in zip(
+            self._residual, (self._matrix, self._basis, self._own), strict=False
+        ):
             variable.assign(choose(value, variable))
         if self._settings.warm_start:
             old = self._directions()
@@ -120,17 +151,28 @@ class _Matrix:
 
 
 def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
-    """The Q of a tall matrix's QR decomposition. Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns."""
+    """The Q of a tall matrix's QR decomposition.
+
+    Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns.
+    """
     (rows, columns), normals = matrix.shape, []
     for index in range(columns):
         column = matrix[index:, index : index + 1]
-        column /= tf.maximum(tf.reduce_max(tf.abs(column)), np.finfo(np.float32).tiny)  # its squares could overflow
+        # Its squares could overflow.
+        column /= tf.maximum(tf.reduce_max(tf.abs(column)), np.finfo(np.float32).tiny)
         head, length = column[:1], tf.norm(column)
-        normal = tf.concat([tf.zeros([index, 1]), head + tf.where(head < 0, -length, length), column[1:]], 0)
+        normal = tf.concat(
+            [tf.zeros([index, 1]), head + tf.where(head < 0, -length, length), column[1:]], 0
+        )
         normals.append(tf.math.divide_no_nan(normal, tf.norm(normal)))
         matrix = _reflect(matrix, normals[-1])
-    return functools.reduce(_reflect, reversed(normals), tf.pad(np.eye(columns, dtype=np.float32), [[0, rows - columns], [0, 0]]))
+    return functools.reduce(
+        _reflect,
+        reversed(normals),
+        tf.pad(np.eye(columns, dtype=np.float32), [[0, rows - columns], [0, 0]]),
+    )
 
 
 def _reflect(matrix: tf.Tensor, normal: tf.Tensor) -> tf.Tensor:
-    return matrix - normal * (2 * tf.reduce_sum(normal * matrix, 0))  # a GPU's matmul would round to TensorFloat-32
+    # A GPU's matmul would round to TensorFloat-32.
+    return matrix - normal * (2 * tf.reduce_sum(normal * matrix, 0))

@@ -8,7 +8,9 @@ from tfdist.comm.tensors import Copies
 
 
 class NativeReducer(BucketReducer):
-    """All-reduces a bucket by the backend: packed into one tensor on the host, or unpacked, so that GPUs fuse it in place."""
+    """All-reduces a bucket by the backend: packed into one tensor on the host, or unpacked, so that
+    GPUs fuse it in place.
+    """
 
     def __init__(self, backend: Backend, *, packed: bool) -> None:
         self._backend = backend

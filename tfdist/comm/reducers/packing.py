@@ -19,14 +19,16 @@ _SMALL_BYTES = 2**17
 
 
 class Packer:
-    """Adds the devices' copies of a bucket into one buffer, whose length is a multiple of `multiple`.
+    """Adds the devices' copies of a bucket into one buffer, whose length is a multiple of
+    `multiple`.
 
     ```
     copies  --add-->  buffer of the pool, one value after the other  ...  views, which TensorFlow takes as they are
     ```
 
-    On the host this is faster than adding each large value separately: the buffer is warm, and is not copied again. Small values,
-    those of a compiled step, and all `on_device`, are concatenated by TensorFlow.
+    On the host this is faster than adding each large value separately: the buffer is warm, and is
+    not copied again. Small values, those of a compiled step, and all `on_device`, are concatenated
+    by TensorFlow.
     """
 
     def __init__(self, multiple: int = 1, *, on_device: bool = False) -> None:
@@ -41,18 +43,25 @@ class Packer:
             return self._concatenate(values)
         packed = self.pack_then(lambda array: array, values, values[0][0].dtype)(None)
         lengths = [copies[0].shape.num_elements() for copies in values]
-        packed.set_shape([None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]])
+        packed.set_shape(
+            [None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]]
+        )
         return packed
 
     def pack_then(
         self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType
     ) -> Callable[[str | None], tf.Tensor]:
-        """Prepares a call on the host that packs, and returns what a function returns for the array, as a tensor of `dtype`.
+        """Prepares a call on the host that packs, and returns what a function returns for the
+        array, as a tensor of `dtype`.
 
-        The result makes that call. Given the name of a collective it is stateful; else it does not wait for earlier messages.
+        The result makes that call. Given the name of a collective it is stateful; else it does not
+        wait for earlier messages.
         """
         if len(set(map(len, values))) > 1:
-            raise InvalidArgumentError("Each value of a bucket needs one copy for each device.", copies=list(map(len, values)))
+            raise InvalidArgumentError(
+                "Each value of a bucket needs one copy for each device.",
+                copies=list(map(len, values)),
+            )
         if _is_fused(values):
             call, inputs = function, [self._concatenate(values)]
         else:
@@ -65,37 +74,55 @@ class Packer:
 
         def run(name: str | None) -> tf.Tensor:
             with outside_xla():
-                return tf.numpy_function(call, inputs, dtype, stateful=name is not None, name=name or "tfdist_pack")
+                return tf.numpy_function(
+                    call, inputs, dtype, stateful=name is not None, name=name or "tfdist_pack"
+                )
 
         return run
 
     def _concatenate(self, values: list[Copies]) -> tf.Tensor:
-        """The same layout by TensorFlow's operations, which XLA fuses with those that compute the values."""
+        """The same layout by TensorFlow's operations, which XLA fuses with those that compute the
+        values.
+        """
         first = values[0][0]
         lengths = [copies[0].shape.num_elements() for copies in values]
         offsets = self._offsets(lengths, first.dtype.size)
-        gaps = [end - start - length for start, end, length in zip(offsets, offsets[1:], lengths, strict=False)]
+        gaps = [
+            end - start - length
+            for start, end, length in zip(offsets, offsets[1:], lengths, strict=False)
+        ]
         flat = []
-        # In a compiled step it belongs to the segment of its values, and not after the messages before it.
+        # In a compiled step it belongs to the segment of its values, and not after the messages
+        # before it.
         with tf.control_dependencies(None if is_compiled() else []):
             with outside_xla():
                 zero = tf.cast(self._no_constant.read_value(), first.dtype)
             for copies in zip(*values, strict=True):
                 with tf.device(copies[0].device):
                     parts = [tf.reshape(copy, [-1]) for copy in copies]
-                    parts[-1] += zero  # neither a constant nor an input itself, since the result is overwritten
+                    # Neither a constant nor an input itself, since the result is overwritten.
+                    parts[-1] += zero
                     padded = [
-                        [part, tf.zeros([gap], first.dtype)] if gap else [part] for part, gap in zip(parts, gaps, strict=True)
+                        [part, tf.zeros([gap], first.dtype)] if gap else [part]
+                        for part, gap in zip(parts, gaps, strict=True)
                     ]
                     flat.append(tf.concat(list(itertools.chain(*padded)), 0))
             return sum_copies([flat])[0]
 
-    def _pack(self, function: Callable[[np.ndarray], object], count: int, no_constant: np.ndarray, *arrays: np.ndarray) -> object:
+    def _pack(
+        self,
+        function: Callable[[np.ndarray], object],
+        count: int,
+        no_constant: np.ndarray,
+        *arrays: np.ndarray,
+    ) -> object:
         del no_constant
         firsts = arrays[::count]
         offsets = self._offsets([array.size for array in firsts], firsts[0].itemsize)
         packed = self._pool.take(offsets[-1], firsts[0].dtype)
-        for index, (first, start, end) in enumerate(zip(firsts, offsets, offsets[1:], strict=False)):
+        for index, (first, start, end) in enumerate(
+            zip(firsts, offsets, offsets[1:], strict=False)
+        ):
             view = packed[start : start + first.size].reshape(first.shape)
             _add_up(arrays[index * count : (index + 1) * count], view)
             packed[start + first.size : end] = 0
@@ -111,34 +138,54 @@ def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) 
     if _are_static([like]) or (on_device and _have_shapes([like])):  # an aligned slice is no copy
         lengths = [tensor.shape.num_elements() for tensor in like]
         parts = zip(aligned_offsets(lengths, total.dtype.size), lengths, like, strict=False)
-        return [tf.reshape(tf.slice(total, [start], [length]), tensor.shape) for start, length, tensor in parts]
+        return [
+            tf.reshape(tf.slice(total, [start], [length]), tensor.shape)
+            for start, length, tensor in parts
+        ]
     shapes = [tuple(tensor.shape) if tensor.shape.is_fully_defined() else None for tensor in like]
-    unknown = [tf.shape(tensor) for tensor, shape in zip(like, shapes, strict=True) if shape is None]
+    unknown = [
+        tf.shape(tensor) for tensor, shape in zip(like, shapes, strict=True) if shape is None
+    ]
 
     def views_of(array: np.ndarray, *others: np.ndarray) -> list[np.ndarray]:
         rest = iter(others)
         whole = [tuple(next(rest)) if shape is None else shape for shape in shapes]
         offsets = aligned_offsets([math.prod(shape) for shape in whole], array.itemsize)
-        return [array[start : start + math.prod(shape)].reshape(shape) for start, shape in zip(offsets, whole, strict=False)]
+        return [
+            array[start : start + math.prod(shape)].reshape(shape)
+            for start, shape in zip(offsets, whole, strict=False)
+        ]
 
     dtypes = [total.dtype] * len(like)
     with outside_xla():
-        views = tf.nest.flatten(tf.numpy_function(views_of, [total, *unknown], dtypes, stateful=False, name="tfdist_unpack"))
+        views = tf.nest.flatten(
+            tf.numpy_function(
+                views_of, [total, *unknown], dtypes, stateful=False, name="tfdist_unpack"
+            )
+        )
     for view, tensor in zip(views, like, strict=True):
         view.set_shape(tensor.shape)
     return views
 
 
 def join(tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-    """Concatenates tensors of one dtype on their device: for small tensors, and those that must not be copied to the host."""
+    """Concatenates tensors of one dtype on their device: for small tensors, and those that must not
+    be copied to the host.
+    """
     return tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0)
 
 
 def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
     """Undoes `join`, given tensors of the original shapes."""
-    shapes = [tensor.shape if tensor.shape.is_fully_defined() else tf.shape(tensor) for tensor in like]
+    shapes = [
+        tensor.shape if tensor.shape.is_fully_defined() else tf.shape(tensor) for tensor in like
+    ]
     parts = tf.split(
-        total, [tensor.shape.num_elements() if tensor.shape.is_fully_defined() else tf.size(tensor) for tensor in like]
+        total,
+        [
+            tensor.shape.num_elements() if tensor.shape.is_fully_defined() else tf.size(tensor)
+            for tensor in like
+        ],
     )
     return [tf.reshape(part, shape) for part, shape in zip(parts, shapes, strict=True)]
 

@@ -35,7 +35,10 @@ class ReducerState:
         return ReducerState(self, f"{self.name}{name}/")
 
     def local(self, name: str, layout: Sequence[int] | None) -> ReducerState:
-        """A nested scope whose variables other ranks need not have. They fit only this rank, in this layout of ranks."""
+        """A nested scope whose variables other ranks need not have.
+
+        They fit only this rank, in this layout of ranks.
+        """
         return self.within(f"{_LOCAL}{name} {zlib.crc32(repr(layout).encode()):08x}")
 
     def variable(
@@ -47,28 +50,45 @@ class ReducerState:
         device: str = "CPU:0",
         shape: Sequence[int] | None = None,
     ) -> tf.Variable:
-        """Gets a variable, or creates it with its restored value or else that of `initializer`; again if it has another `shape`.
+        """Gets a variable, or creates it with its restored value or else that of `initializer`;
+        again if it has another `shape`.
 
-        A residual is what this rank has not sent: it differs by rank, and the sum counts. Other variables are equal on all ranks.
+        A residual is what this rank has not sent: it differs by rank, and the sum counts. Other
+        variables are equal on all ranks.
         """
         name = f"{self.name}{name}"
-        if name not in self.variables or not self.variables[name].value.shape.is_compatible_with(shape):
+        if name not in self.variables or not self.variables[name].value.shape.is_compatible_with(
+            shape
+        ):
             with tf.init_scope(), tf.device(device), _only_on(device):
                 initial, saved = initializer(), self._saved.pop(name, None)
-                if saved is not None and saved.shape == tuple(initial.shape):  # shards for another number of hosts are dropped
+                # Shards for another number of hosts are dropped.
+                if saved is not None and saved.shape == tuple(initial.shape):
                     initial = saved
                 # A strategy expects the same variables on all ranks.
-                variable = (ResourceVariable if is_local(name) else tf.Variable)(initial, trainable=False, name=VARIABLE_NAME)
+                variable = (ResourceVariable if is_local(name) else tf.Variable)(
+                    initial, trainable=False, name=VARIABLE_NAME
+                )
             self.variables[name] = _Variable(variable, is_residual)
         return self.variables[name].value
 
     def rescale(self, factor: float | tf.Tensor) -> None:
-        """Multiplies the residuals, which are in the units of the gradients; a factor of 1 costs nothing."""
-        residuals = [value for name, (value, is_residual) in self.variables.items() if is_residual and name.startswith(self.name)]
+        """Multiplies the residuals, which are in the units of the gradients.
+
+        A factor of 1 costs nothing.
+        """
+        residuals = [
+            value
+            for name, (value, is_residual) in self.variables.items()
+            if is_residual and name.startswith(self.name)
+        ]
 
         def multiply() -> tf.Tensor:
             for value in residuals:
-                value.assign(tf.math.multiply_no_nan(value.read_value(), tf.cast(factor, value.dtype)))  # 0 forgets NaN, too
+                # 0 forgets NaN, too.
+                value.assign(
+                    tf.math.multiply_no_nan(value.read_value(), tf.cast(factor, value.dtype))
+                )
             return tf.zeros([])
 
         if residuals:
@@ -91,5 +111,7 @@ def is_local(name: str) -> bool:
 def _only_on(device: str) -> contextlib.AbstractContextManager[None]:
     """Keeps our strategy from mirroring a variable that one replica's device uses."""
     extended = tf.distribute.get_strategy().extended
-    is_replica = hasattr(extended, "placing_on") and short_name(device) in map(short_name, extended.worker_devices)
+    is_replica = hasattr(extended, "placing_on") and short_name(device) in map(
+        short_name, extended.worker_devices
+    )
     return extended.placing_on(device) if is_replica else contextlib.nullcontext()

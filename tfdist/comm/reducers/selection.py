@@ -26,27 +26,42 @@ Groups = Sequence[Sequence[int]]
 """Disjoint groups that cover all ranks."""
 
 
-def create_reducer(communicator: Communicator, topology: Topology, algorithm: str, on_gpus: bool) -> BucketReducer:
-    """The exact reducer for one of `ALGORITHMS`; an `InvalidArgumentError` if the backend or the topology lacks it."""
+def create_reducer(
+    communicator: Communicator, topology: Topology, algorithm: str, on_gpus: bool
+) -> BucketReducer:
+    """The exact reducer for one of `ALGORITHMS`; an `InvalidArgumentError` if the backend or the
+    topology lacks it.
+    """
     backend = communicator.backend
-    planned = [name for name in names_for(topology.groups) if backend.transport is not None or name == "hierarchical"]
+    planned = [
+        name
+        for name in names_for(topology.groups)
+        if backend.transport is not None or name == "hierarchical"
+    ]
     if topology.size > 1 and algorithm not in ("auto", "engine", *planned):
         raise InvalidArgumentError(
-            f"The backend {backend.name!r} on {topology} supports {['auto', 'engine', *planned]}; other algorithms need "
-            "communicator='mpi' or 'tcp', and 'hierarchical' needs the same number of processes on each host.",
+            f"The backend {backend.name!r} on {topology} supports {['auto', 'engine', *planned]}; "
+            "other algorithms need communicator='mpi' or 'tcp', and 'hierarchical' needs the "
+            "same number of processes on each host.",
             algorithm=algorithm,
         )
     if backend.transport is not None and algorithm != "engine":
         return BackgroundReducer(Planner(communicator, algorithm).all_reduce_for(topology))
-    is_nested = backend.has_subgroups and 1 < topology.num_hosts < topology.size and topology.is_even
-    if topology.size > 1 and (algorithm == "hierarchical" or (algorithm == "auto" and is_nested and not on_gpus)):
+    is_nested = (
+        backend.has_subgroups and 1 < topology.num_hosts < topology.size and topology.is_even
+    )
+    if topology.size > 1 and (
+        algorithm == "hierarchical" or (algorithm == "auto" and is_nested and not on_gpus)
+    ):
         return HierarchicalReducer(*create_subgroups(backend, topology))
     # NCCL knows the hosts itself, and nothing has to leave the GPUs.
     return NativeReducer(backend, packed=backend.transport is not None or not on_gpus)
 
 
 class Planner:
-    """Creates all-reduces that follow one of `PLANS`, or for "auto" the fastest on the measured `network`."""
+    """Creates all-reduces that follow one of `PLANS`, or for "auto" the fastest on the measured
+    `network`.
+    """
 
     def __init__(self, communicator: Communicator, algorithm: str) -> None:
         self._communicator, self._algorithm = communicator, algorithm
@@ -59,29 +74,44 @@ class Planner:
         if is_auto and self.network is None:
             self.network = measure_network(self._communicator, topology)
             _log.info("Measured %s", self.network)
-        if fixed not in names_for(topology.groups):  # "hierarchical" may no longer fit after a rank was lost
+        # "hierarchical" may no longer fit after a rank was lost.
+        if fixed not in names_for(topology.groups):
             fixed = "ring"
 
         def make_plan(length: int, itemsize: int) -> Plan:
-            name = choose(topology.groups, length * itemsize, self.network) if is_auto and self.network else fixed
+            name = (
+                choose(topology.groups, length * itemsize, self.network)
+                if is_auto and self.network
+                else fixed
+            )
             return PLANS[name](topology.groups, length)
 
         return PlannedAllReduce(PlanRunner(self._communicator.backend.transport), make_plan)  # type: ignore[arg-type]
 
 
 def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:
-    """Divides each group by host, and by local rank; if its hosts have different numbers of its ranks, each counts as a host."""
+    """Divides each group by host, and by local rank; if its hosts have different numbers of its
+    ranks, each counts as a host.
+    """
     inside, across = list[Sequence[int]](), list[Sequence[int]]()
     for group in map(set, groups):
-        hosts = [found for ranks in topology.groups if (found := tuple(rank for rank in ranks if rank in group))]
+        hosts = [
+            found
+            for ranks in topology.groups
+            if (found := tuple(rank for rank in ranks if rank in group))
+        ]
         hosts = hosts if len(set(map(len, hosts))) == 1 else [(rank,) for rank in sorted(group)]
         inside += hosts
         across += [list(ranks) for ranks in zip(*hosts, strict=True)]
     return inside, across
 
 
-def create_subgroups(backend: Backend, topology: Topology, groups: Groups = ()) -> tuple[Subgroup, Subgroup]:
-    """The ranks of this host, and those with this local rank on each host; among all ranks, or within this rank's group."""
+def create_subgroups(
+    backend: Backend, topology: Topology, groups: Groups = ()
+) -> tuple[Subgroup, Subgroup]:
+    """The ranks of this host, and those with this local rank on each host; among all ranks, or
+    within this rank's group.
+    """
     inside, across = by_host(topology, groups or [range(topology.size)])
     return create_subgroup(backend, inside), create_subgroup(backend, across)
 

@@ -8,7 +8,8 @@ from tfdist.comm.tensors import Copies
 
 
 class SmallReducer(BucketReducer):
-    """All-reduces a bucket in one message, without the hand-overs between threads that would cost more than its bytes.
+    """All-reduces a bucket in one message, without the hand-overs between threads that would cost
+    more than its bytes.
 
     ```
     other reducers pack  --thread-->  sum  --thread-->  unpack      hidden by the backward pass of a large model
@@ -22,5 +23,7 @@ class SmallReducer(BucketReducer):
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         tensors = sum_copies(values)
         joined = join(tensors)
-        total = yield Message(lambda name: self._backend.all_reduce_small(joined, name), in_order=True)
+        total = yield Message(
+            lambda name: self._backend.all_reduce_small(joined, name), in_order=True
+        )
         return split(total, tensors)

@@ -1,4 +1,6 @@
-"""The compressed all-reduce outside of the executor's order: within a pipeline stage, or beside local steps."""
+"""The compressed all-reduce outside of the executor's order: within a pipeline stage, or beside
+local steps.
+"""
 
 import functools
 import itertools
@@ -18,7 +20,9 @@ from tfdist.xla.scopes import outside_xla
 
 
 class SubgroupReducer:
-    """All-reduces gradients among some ranks, without a barrier; they must call it in the same order, one call at a time.
+    """All-reduces gradients among some ranks, without a barrier.
+
+    They must call it in the same order, one call at a time.
 
     Args:
         ranks: Those of the group.
@@ -29,21 +33,46 @@ class SubgroupReducer:
 
     _numbers = itertools.count()
 
-    def __init__(self, ranks: Sequence[int], exact: BucketReducer, compressed: BucketReducer, *, needs_graph: bool) -> None:
-        self._ranks, self._exact, self._compressed, self._needs_graph = list(ranks), exact, compressed, needs_graph
-        self.compresses, self._name = compressed is not exact, f"tfdist.within.{next(self._numbers)}"
+    def __init__(
+        self,
+        ranks: Sequence[int],
+        exact: BucketReducer,
+        compressed: BucketReducer,
+        *,
+        needs_graph: bool,
+    ) -> None:
+        self._ranks, self._exact, self._compressed, self._needs_graph = (
+            list(ranks),
+            exact,
+            compressed,
+            needs_graph,
+        )
+        self.compresses, self._name = (
+            compressed is not exact,
+            f"tfdist.within.{next(self._numbers)}",
+        )
         self._traced: dict[tuple[int, str], Callable[[tf.Tensor], tf.Tensor]] = {}
         self._sent = itertools.count()
-        self._queue: queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]] | None = None
+        self._queue: (
+            queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]] | None
+        ) = None
 
     def all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState) -> list[tf.Tensor]:
         """The sums, which are bitwise equal in the group; in a graph or eagerly."""
         if len(self._ranks) == 1 or not tensors:
             return list(tensors)
-        return when_due(self._compressed, state.local("ranks", self._ranks), functools.partial(self._all_reduce, tensors))
+        return when_due(
+            self._compressed,
+            state.local("ranks", self._ranks),
+            functools.partial(self._all_reduce, tensors),
+        )
 
-    def _all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState | None) -> list[tf.Tensor]:
-        wide = [tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32) for tensor in tensors]
+    def _all_reduce(
+        self, tensors: Sequence[tf.Tensor], state: ReducerState | None
+    ) -> list[tf.Tensor]:
+        wide = [
+            tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32) for tensor in tensors
+        ]
         totals, last = dict[int, tf.Tensor](), list[tf.Tensor]()
 
         def send(collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
@@ -52,23 +81,46 @@ class SubgroupReducer:
             last[:] = [reply]
             return reply
 
-        for number, bucket in enumerate(plan_buckets(list(map(size_bytes, wide)), [tensor.dtype.name for tensor in wide])):
+        for number, bucket in enumerate(
+            plan_buckets(list(map(size_bytes, wide)), [tensor.dtype.name for tensor in wide])
+        ):
             values = [wide[index] for index in bucket]
-            reducer = self._compressed if state is not None and is_worth_compressing(values) else self._exact
+            reducer = (
+                self._compressed
+                if state is not None and is_worth_compressing(values)
+                else self._exact
+            )
             scope = state and state.within(f"{number}, {sum(map(size_bytes, values))} bytes")
-            totals.update(zip(bucket, run_steps(reducer.steps([[value] for value in values], scope), send), strict=True))
+            totals.update(
+                zip(
+                    bucket,
+                    run_steps(reducer.steps([[value] for value in values], scope), send),
+                    strict=True,
+                )
+            )
         return [cast(totals[index], tensor.dtype) for index, tensor in enumerate(tensors)]
 
     def begin_weighted(self, packed: np.ndarray, state: ReducerState) -> Future[np.ndarray]:
-        """Starts on a thread the all-reduce of weighted values that are followed by their weight, which is summed exactly."""
-        reduce: Callable[[tf.Tensor], tf.Tensor] = functools.partial(self._all_reduce_weighted, state)
+        """Starts on a thread the all-reduce of weighted values that are followed by their weight,
+        which is summed exactly.
+        """
+        reduce: Callable[[tf.Tensor], tf.Tensor] = functools.partial(
+            self._all_reduce_weighted, state
+        )
         if self._needs_graph:
-            reduce = self._traced.setdefault((id(state.variables), state.name), tf.function(reduce, autograph=False))
+            reduce = self._traced.setdefault(
+                (id(state.variables), state.name), tf.function(reduce, autograph=False)
+            )
         if self._queue is None:
             self._queue = queue.SimpleQueue()
-            # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer that never answers.
-            threading.Thread(target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-compress").start()
-        self._queue.put((lambda: reduce(tf.constant(packed)).numpy(), future := Future[np.ndarray]()))
+            # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a
+            # peer that never answers.
+            threading.Thread(
+                target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-compress"
+            ).start()
+        self._queue.put(
+            (lambda: reduce(tf.constant(packed)).numpy(), future := Future[np.ndarray]())
+        )
         return future
 
     def _all_reduce_weighted(self, state: ReducerState, packed: tf.Tensor) -> tf.Tensor:

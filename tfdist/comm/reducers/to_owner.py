@@ -28,16 +28,26 @@ class OwnerReducer:
     from_owners    all-gather             both get a c | b d
     ```
 
-    Together they send as much as an all-reduce, if the shards are of similar size. If `group` is the ranks of one host, each
-    owner also all-reduces its shard with the corresponding owners on other hosts, `across`. Weights are never `compressed`.
+    Together they send as much as an all-reduce, if the shards are of similar size. If `group` is
+    the ranks of one host, each owner also all-reduces its shard with the corresponding owners on
+    other hosts, `across`. Weights are never `compressed`.
     """
 
-    def __init__(self, group: Subgroup, across: Subgroup | None = None, compressed: CompressedReduceScatter | None = None) -> None:
+    def __init__(
+        self,
+        group: Subgroup,
+        across: Subgroup | None = None,
+        compressed: CompressedReduceScatter | None = None,
+    ) -> None:
         self._group, self._across, self._compressed = group, across, compressed
         self.size, self.rank = group.size, group.rank
 
-    def to_owners(self, values: list[tf.Tensor], owners: Sequence[int], state: ReducerState | None = None) -> Steps:
-        """Sums each value over all ranks, exactly unless a state is given; None for the values that other ranks own."""
+    def to_owners(
+        self, values: list[tf.Tensor], owners: Sequence[int], state: ReducerState | None = None
+    ) -> Steps:
+        """Sums each value over all ranks, exactly unless a state is given; None for the values that
+        other ranks own.
+        """
         shards, across = self._shards(values, owners), self._across
         packed = join([value for shard in shards for value in shard])
         if self._compressed is not None and state is not None and is_worth_compressing([packed]):
@@ -50,13 +60,19 @@ class OwnerReducer:
         return [next(owned) if owner == self._group.rank else None for owner in owners]
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> Steps:
-        """Each value of another rank as that one has it, given its shape and dtype; None for this rank's own."""
+        """Each value of another rank as that one has it, given its shape and dtype; None for this
+        rank's own.
+        """
         shards = self._shards(values, owners)
         *owned, zeros = shards[self._group.rank]
-        # Horovod's operations are not stateful: with a constant input, TensorFlow would run them only once.
-        shard = join([*owned, zeros]) if owned else tf.fill(zeros.shape, tf.reshape(values[0], [-1])[0])
+        # Horovod's operations are not stateful: with a constant input, TensorFlow would run them
+        # only once.
+        shard = (
+            join([*owned, zeros]) if owned else tf.fill(zeros.shape, tf.reshape(values[0], [-1])[0])
+        )
         gathered = yield Message(lambda name: self._group.all_gather(shard, name), shard)
-        # One split: TensorFlow copies what it splits, so splitting by rank first would copy all weights once more.
+        # One split: TensorFlow copies what it splits, so splitting by rank first would copy all
+        # weights once more.
         pieces = iter(split(gathered, [value for shard in shards for value in shard]))
         found = [iter([next(pieces) for _ in shard]) for shard in shards]
         return [None if owner == self._group.rank else next(found[owner]) for owner in owners]
@@ -67,11 +83,15 @@ class OwnerReducer:
         for value, owner in zip(values, owners, strict=True):
             shards[owner].append(value)
         sizes = [sum(value.shape.num_elements() for value in shard) for shard in shards]
-        return [[*shard, tf.zeros([max(sizes) - size], values[0].dtype)] for shard, size in zip(shards, sizes, strict=True)]
+        return [
+            [*shard, tf.zeros([max(sizes) - size], values[0].dtype)]
+            for shard, size in zip(shards, sizes, strict=True)
+        ]
 
 
 class Chunks:
-    """Plans the buckets of values, cuts large ones into messages of about `fusion_bytes`, and joins the results.
+    """Plans the buckets of values, cuts large ones into messages of about `fusion_bytes`, and joins
+    the results.
 
     Attributes:
         values: The copies of each chunk; views, not new tensors.
@@ -79,23 +99,45 @@ class Chunks:
         messages: The indices of the chunks of each.
     """
 
-    def __init__(self, values: list[Copies], dtypes: list[tf.DType], owners: Sequence[int], fusion_bytes: int, ranks: int) -> None:
+    def __init__(
+        self,
+        values: list[Copies],
+        dtypes: list[tf.DType],
+        owners: Sequence[int],
+        fusion_bytes: int,
+        ranks: int,
+    ) -> None:
         self._shapes = [copies[0].shape for copies in values]
-        sizes = [shape.num_elements() * dtype.size for shape, dtype in zip(self._shapes, dtypes, strict=True)]
-        buckets = plan_owner_buckets(sizes, [dtype.name for dtype in dtypes], owners, full_bytes(sum(sizes), fusion_bytes))
+        sizes = [
+            shape.num_elements() * dtype.size
+            for shape, dtype in zip(self._shapes, dtypes, strict=True)
+        ]
+        buckets = plan_owner_buckets(
+            sizes, [dtype.name for dtype in dtypes], owners, full_bytes(sum(sizes), fusion_bytes)
+        )
         shard_bytes = int(_SLACK * max(fusion_bytes // ranks, _MIN_CHUNK_BYTES))
-        # In a compiled step cutting and joining are copies, which pay only for a bucket that dwarfs the others.
+        # In a compiled step cutting and joining are copies, which pay only for a bucket that dwarfs
+        # the others.
         shard_bytes = 2 * max([shard_bytes, *sizes]) if is_compiled() else shard_bytes
-        messages = [message for bucket in buckets for message in cut_owner_bucket(bucket, sizes, owners, shard_bytes)]
+        messages = [
+            message
+            for bucket in buckets
+            for message in cut_owner_bucket(bucket, sizes, owners, shard_bytes)
+        ]
         chunks, numbers = list(itertools.chain(*messages)), itertools.count()
         self.messages = [[next(numbers) for _ in message] for message in messages]
-        self.values = [[_cut(copy, span, dtypes[source].size) for copy in values[source]] for source, span in chunks]
+        self.values = [
+            [_cut(copy, span, dtypes[source].size) for copy in values[source]]
+            for source, span in chunks
+        ]
         self.sources = [source for source, _ in chunks]
         self._counts = collections.Counter(self.sources)
         self._results: dict[int, dict[int, tf.Tensor]] = collections.defaultdict(dict)
 
     def complete(self, index: int, result: tf.Tensor | None) -> tf.Tensor | None:
-        """Takes a chunk's result; for the last of a value it returns the whole, which keeps no bucket alive."""
+        """Takes a chunk's result; for the last of a value it returns the whole, which keeps no
+        bucket alive.
+        """
         source = self.sources[index]
         if result is not None:
             self._results[source][index] = result
@@ -103,12 +145,17 @@ class Chunks:
             return None
         parts = self._results.pop(source)
         if len(parts) > 1:
-            return tf.reshape(tf.concat([parts[each] for each in sorted(parts)], 0), self._shapes[source])
-        return result if is_compiled() else tf.raw_ops.Snapshot(input=result)  # it copies only what shares its buffer
+            return tf.reshape(
+                tf.concat([parts[each] for each in sorted(parts)], 0), self._shapes[source]
+            )
+        # It copies only what shares its buffer.
+        return result if is_compiled() else tf.raw_ops.Snapshot(input=result)
 
 
 def _cut(tensor: tf.Tensor, span_bytes: range, itemsize: int) -> tf.Tensor:
     if len(span_bytes) // itemsize == tensor.shape.num_elements():
         return tensor
     with tf.device(tensor.device):
-        return tf.slice(tf.reshape(tensor, [-1]), [span_bytes.start // itemsize], [len(span_bytes) // itemsize])
+        return tf.slice(
+            tf.reshape(tensor, [-1]), [span_bytes.start // itemsize], [len(span_bytes) // itemsize]
+        )

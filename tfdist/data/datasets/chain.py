@@ -1,4 +1,6 @@
-"""Introspection of a `tf.data` pipeline: its transformations, their functions, and facts to compare between ranks."""
+"""Introspection of a `tf.data` pipeline: its transformations, their functions, and facts to compare
+between ranks.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,19 @@ if TYPE_CHECKING:
 _KINDS = {"parallel_map": "map", "parallel_batch": "batch"}
 _MAX_FACTS = 8
 _STRING_BYTES = 64
-_MAX_SERIALIZED_BYTES = 256 * 2**20  # serializing a dataset briefly holds several copies of its arrays
+# Serializing a dataset briefly holds several copies of its arrays.
+_MAX_SERIALIZED_BYTES = 256 * 2**20
 _FIXED_SOURCES = ("csv", "range", "sparse_tensor_slice", "tensor", "tensor_slice")
 _VARIABLE_READS = ("ReadVariableOp", "ResourceGather", "ResourceGatherNd")
 
 
 def unseeded_shuffle(dataset: tf.data.Dataset) -> bool:
     """Whether a dataset shuffles with a seed that differs between processes."""
-    shuffles = [each for each in sources(dataset) if "Shuffle" in type(each).__name__ and hasattr(each, "_seed2")]
+    shuffles = [
+        each
+        for each in sources(dataset)
+        if "Shuffle" in type(each).__name__ and hasattr(each, "_seed2")
+    ]
     return any(int(each._seed) == int(each._seed2) == 0 for each in shuffles)
 
 
@@ -46,7 +53,9 @@ def sources(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
 
 def ramp_of(dataset: tf.data.Dataset) -> Ramp | None:
     """The changeable batch size of a pipeline that uses `tfdist.data.rampable`."""
-    return next((inner.tfdist_ramp for inner in sources(dataset) if hasattr(inner, "tfdist_ramp")), None)
+    return next(
+        (inner.tfdist_ramp for inner in sources(dataset) if hasattr(inner, "tfdist_ramp")), None
+    )
 
 
 def static_batch_size(dataset: tf.data.Dataset) -> int | None:
@@ -62,8 +71,13 @@ def static_batch_size(dataset: tf.data.Dataset) -> int | None:
 
 
 def batch_size_of(*transformations: tf.data.Dataset) -> int | None:
-    """The batch size of the first transformation that batches; None if there is none, or it has several sizes."""
-    given = (getattr(each, "_batch_size", getattr(each, "_batch_sizes", None)) for each in transformations)
+    """The batch size of the first transformation that batches; None if there is none, or it has
+    several sizes.
+    """
+    given = (
+        getattr(each, "_batch_size", getattr(each, "_batch_sizes", None))
+        for each in transformations
+    )
     size = next((each for each in given if each is not None), None)
     return None if size is None or size.shape.rank else int(size)
 
@@ -78,19 +92,29 @@ def is_unordered(dataset: tf.data.Dataset) -> bool:
     if "ParallelInterleave" not in type(dataset).__name__:
         return getattr(dataset, "_deterministic", None) == "false"
     if not hasattr(dataset, "tfdist_is_unordered"):
-        # Only its graph has the argument. Its input, such as file names, is small enough to serialize.
-        nodes = [node for node in graph_of(dataset).node if node.op.startswith("ParallelInterleave")]
-        dataset.tfdist_is_unordered = any(node.attr["deterministic"].s == b"false" for node in nodes)
+        # Only its graph has the argument. Its input, such as file names, is small enough to
+        # serialize.
+        nodes = [
+            node for node in graph_of(dataset).node if node.op.startswith("ParallelInterleave")
+        ]
+        dataset.tfdist_is_unordered = any(
+            node.attr["deterministic"].s == b"false" for node in nodes
+        )
     return bool(dataset.tfdist_is_unordered)
 
 
 def is_repeatable(dataset: tf.data.Dataset) -> bool:
-    """Whether every pass is known to yield the same elements in the same order. Files and lookup tables count as constant."""
+    """Whether every pass is known to yield the same elements in the same order.
+
+    Files and lookup tables count as constant.
+    """
     return not has_state(dataset) and not any(map(_may_vary, sources(dataset)))
 
 
 def _may_vary(dataset: tf.data.Dataset) -> bool:
-    """Whether a transformation with pure functions may treat the same input differently in another pass."""
+    """Whether a transformation with pure functions may treat the same input differently in another
+    pass.
+    """
     original = original_of(dataset)
     if hasattr(original, "_seed2"):
         return getattr(original, "_reshuffle_each_iteration", True) is not False
@@ -98,7 +122,8 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
         return True
     if len(sources(dataset)) == 1 and _kind(dataset) not in _FIXED_SOURCES:
         return True
-    if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):  # possibly another dataset
+    # Possibly another dataset.
+    if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):
         return True
     if is_unordered(dataset) or dataset.options().deterministic is False:
         return True
@@ -115,12 +140,21 @@ def operations(dataset: tf.data.Dataset) -> list[tf.Operation]:
     """The ops of a transformation's functions, and of the functions that these call."""
     graphs = _graphs(dataset)
     for graph in graphs:
-        graphs.extend(called for op in graph.get_operations() for called in called_graphs(op) if called is not None)
+        graphs.extend(
+            called
+            for op in graph.get_operations()
+            for called in called_graphs(op)
+            if called is not None
+        )
     return [op for graph in graphs for op in graph.get_operations()]
 
 
 def _graphs(dataset: tf.data.Dataset) -> list[tf.Graph]:
-    return [wrapper.function.graph for wrapper in dataset._functions() if hasattr(wrapper.function, "graph")]
+    return [
+        wrapper.function.graph
+        for wrapper in dataset._functions()
+        if hasattr(wrapper.function, "graph")
+    ]
 
 
 def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
@@ -128,13 +162,18 @@ def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
     options, given = tf.data.Options(), dataset.options().experimental_optimization
     options.experimental_optimization.apply_default_optimizations = False
     if given.shuffle_and_repeat_fusion is None:  # a default that decides the order
-        options.experimental_optimization.shuffle_and_repeat_fusion = given.apply_default_optimizations is not False
+        options.experimental_optimization.shuffle_and_repeat_fusion = (
+            given.apply_default_optimizations is not False
+        )
     inner = dataset._inputs()[0] if "Prefetch" in type(dataset).__name__ else dataset
     return inner.with_options(options)
 
 
 def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
-    """The pipeline as a tree of nodes. Elements are batches downstream of the transformation that batches."""
+    """The pipeline as a tree of nodes.
+
+    Elements are batches downstream of the transformation that batches.
+    """
     kind, inputs = _kind(dataset), dataset._inputs()
     if kind == "batch" and _kind(inputs[0]) == "dense_to_ragged":
         kind, inputs = "ragged_batch", inputs[0]._inputs()
@@ -142,8 +181,16 @@ def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
         inputs = _before_batch(inputs[0]) or inputs
     if kind == "rebatch" and batch_size_of(dataset) and _before_batch(inputs[0]):
         kind, inputs = "batch", _before_batch(inputs[0])
-    nodes = tuple(read_chain(each, is_batched=is_batched and kind not in BATCHES) for each in inputs)
-    return Node(kind, nodes, lambda: _why_global(kind, dataset, is_batched), _element_bytes(dataset.element_spec), dataset)
+    nodes = tuple(
+        read_chain(each, is_batched=is_batched and kind not in BATCHES) for each in inputs
+    )
+    return Node(
+        kind,
+        nodes,
+        lambda: _why_global(kind, dataset, is_batched),
+        _element_bytes(dataset.element_spec),
+        dataset,
+    )
 
 
 def _kind(dataset: tf.data.Dataset) -> str:
@@ -158,17 +205,25 @@ def _kind(dataset: tf.data.Dataset) -> str:
 
 def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool) -> str:
     if kind == "map":
-        reason = _why_not_for_shards(dataset) if is_batched else why_not_pure(dataset._map_func.function.graph)
+        reason = (
+            _why_not_for_shards(dataset)
+            if is_batched
+            else why_not_pure(dataset._map_func.function.graph)
+        )
         return reason and f"its function {reason}"
     if kind == "cache" and dataset._filename.numpy():
         return "cache writes all samples to a file"
     if kind == "cache" and not is_repeatable(dataset):
         return "cache keeps one pass over data that may differ between passes"
-    if kind == "shuffle" and (_held_bytes(dataset) > _MAX_SERIALIZED_BYTES or resource_of(dataset) is None):
+    if kind == "shuffle" and (
+        _held_bytes(dataset) > _MAX_SERIALIZED_BYTES or resource_of(dataset) is None
+    ):
         return "shuffle cannot be moved, as its source is large or cannot be serialized"
     if kind == "unbatch" and not _before_batch(dataset._inputs()[0]):
         return "unbatch needs whole batches"
-    if kind == "padded_batch" and any(int(size) < 0 for shape in tf.nest.flatten(dataset._padded_shapes) for size in shape):
+    if kind == "padded_batch" and any(
+        int(size) < 0 for shape in tf.nest.flatten(dataset._padded_shapes) for size in shape
+    ):
         return "padded_batch needs the longest sample"
     return ""
 
@@ -213,28 +268,43 @@ def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
     """The input of `batch`, if `unbatch` would restore exactly that; else empty."""
     while _kind(batches) in ("prefetch", "options", "restructured"):
         # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.
-        batches = batches._inputs()[0]._inputs()[0] if _kind(batches) == "restructured" else batches._inputs()[0]
+        batches = (
+            batches._inputs()[0]._inputs()[0]
+            if _kind(batches) == "restructured"
+            else batches._inputs()[0]
+        )
     return batches._inputs() if _kind(batches) == "batch" and not batches._drop_remainder else []
 
 
 def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """A `map` of batches for any batch size; its function is traced again only if the size was static."""
+    """A `map` of batches for any batch size; its function is traced again only if the size was
+    static.
+    """
     batches = dataset._inputs()[0]
     spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
     if spec == batches.element_spec:
         return dataset
     if not hasattr(dataset, "tfdist_retraced"):
-        any_batches = tf.data.experimental.from_variant(tf.data.experimental.to_variant(batches), spec)
+        any_batches = tf.data.experimental.from_variant(
+            tf.data.experimental.to_variant(batches), spec
+        )
         retraced = any_batches.map(dataset._map_func._func)
         # The script may since have rebound a name that the function reads, as a loop does.
-        retraced.tfdist_has_changed = _computation(batches.map(dataset._map_func._func)) != _computation(dataset)
+        retraced.tfdist_has_changed = _computation(
+            batches.map(dataset._map_func._func)
+        ) != _computation(dataset)
         dataset.tfdist_retraced = retraced
     return dataset.tfdist_retraced
 
 
 def _element_bytes(spec: object) -> int | None:
     specs = tf.nest.flatten(spec)
-    if not all(isinstance(each, tf.TensorSpec) and each.shape.is_fully_defined() and each.dtype != tf.variant for each in specs):
+    if not all(
+        isinstance(each, tf.TensorSpec)
+        and each.shape.is_fully_defined()
+        and each.dtype != tf.variant
+        for each in specs
+    ):
         return None
     return sum(math.prod(each.shape) * (each.dtype.size or _STRING_BYTES) for each in specs)
 
@@ -243,7 +313,9 @@ def call_mapped(dataset: tf.data.Dataset, element: object) -> object:
     """Calls the traced function of a `map` on an element of its input."""
     wrapper = dataset._map_func
     tensors = structure.to_tensor_list(wrapper._input_structure, element)
-    return structure.from_compatible_tensor_list(wrapper.output_structure, wrapper.function(*tensors))
+    return structure.from_compatible_tensor_list(
+        wrapper.output_structure, wrapper.function(*tensors)
+    )
 
 
 def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
@@ -252,15 +324,25 @@ def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
     reasons = [(each, why_not_pure(graph)) for each in chain for graph in _graphs(each)]
     facts = {
         "elements": int(dataset.cardinality()),
-        "shuffle seeds": [[int(each._seed), int(each._seed2)] for each in chain if hasattr(each, "_seed2")][:_MAX_FACTS],
-        "not in order": any(getattr(e, "_deterministic", "") == "false" or e.options().deterministic is False for e in chain),
+        "shuffle seeds": [
+            [int(each._seed), int(each._seed2)] for each in chain if hasattr(each, "_seed2")
+        ][:_MAX_FACTS],
+        "not in order": any(
+            getattr(e, "_deterministic", "") == "false" or e.options().deterministic is False
+            for e in chain
+        ),
         "Python": any("Python" in why or "Generator" in why for _, why in reasons),
-        "drawn in parallel": any("random" in why and getattr(e, "_num_parallel_calls", None) is not None for e, why in reasons),
+        "drawn in parallel": any(
+            "random" in why and getattr(e, "_num_parallel_calls", None) is not None
+            for e, why in reasons
+        ),
         **({"cores": os.cpu_count()} if any(map(_depends_on_cores, chain)) else {}),
         **_source_facts(chain),
         **next((each.tfdist_facts for each in chain if hasattr(each, "tfdist_facts")), {}),
     }
-    shards = [[int(each._num_shards), int(each._index)] for each in chain if hasattr(each, "_num_shards")]
+    shards = [
+        [int(each._num_shards), int(each._index)] for each in chain if hasattr(each, "_num_shards")
+    ]
     return {**facts, "shard": shards} if shards else facts
 
 
@@ -271,11 +353,22 @@ def _depends_on_cores(dataset: tf.data.Dataset) -> bool:
 
 
 def _source_facts(chain: list[tf.data.Dataset]) -> dict[str, int]:
-    """Fingerprints of the file names, as listed and sorted; without files, of the first samples of the arrays."""
-    arrays = [tensor for dataset in chain for tensor in getattr(dataset, "_tensors", []) if tensor.shape.rank]
+    """Fingerprints of the file names, as listed and sorted; without files, of the first samples of
+    the arrays.
+    """
+    arrays = [
+        tensor
+        for dataset in chain
+        for tensor in getattr(dataset, "_tensors", [])
+        if tensor.shape.rank
+    ]
     for names in arrays:
         if names.dtype == tf.string and names.shape.rank == 1:
-            return {"files": int(fingerprint_of(names)), "files, sorted": int(fingerprint_of(tf.constant(np.sort(names.numpy()))))}
+            return {
+                "files": int(fingerprint_of(names)),
+                "files, sorted": int(fingerprint_of(tf.constant(np.sort(names.numpy())))),
+            }
     first = [array[:_MAX_FACTS] for array in arrays]
-    floats = [array for array in first if array.dtype.is_floating]  # which the first fingerprint omits beside other types
+    # Which the first fingerprint omits beside other types.
+    floats = [array for array in first if array.dtype.is_floating]
     return {"first rows": int(fingerprint_of(first)), "first numbers": int(fingerprint_of(floats))}

@@ -33,7 +33,9 @@ _State = TypeVar("_State")
 _DROP_S = 0.01
 
 
-def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strategy, inputs: InputTracker) -> RankDataset:
+def distribute_dataset(
+    dataset: tf.data.Dataset, strategy: tf.distribute.Strategy, inputs: InputTracker
+) -> RankDataset:
     """Shards a dataset over the replicas, by the `AutoShardPolicy` in its options.
 
     ```
@@ -52,27 +54,47 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strateg
         check_compatible({Feature.ELASTIC: world.is_elastic, Feature.PER_RANK_DATA: policy.name})
     if world.size > 1 and is_per_rank(dataset):
         readers = inputs.first_stages if is_whole else ()
-        return RankDataset(PerRankInput.by_policy(dataset, group, shards_files=policy == _POLICY.FILE, readers=readers), strategy)
+        return RankDataset(
+            PerRankInput.by_policy(
+                dataset, group, shards_files=policy == _POLICY.FILE, readers=readers
+            ),
+            strategy,
+        )
     dataset = rewrite_for_ranks(dataset, world.rank) if world.has_peers else dataset
-    reads_ahead, shards_maps = world.size == 1 or not forbids_reading_ahead(call), policy != _POLICY.DATA
+    reads_ahead, shards_maps = (
+        world.size == 1 or not forbids_reading_ahead(call),
+        policy != _POLICY.DATA,
+    )
     source = GlobalInput(dataset, world, reads_ahead, shards_maps, strategy.check_input, is_whole)
     # Not for datasets that Keras creates from arrays, and not again for each `evaluate`.
     is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
     reports = world.size > 1 and world.rank == 0
-    if reports and (world.is_elastic or not is_whole) and source.plan.reasons and source.plan.has_global_map and is_of_user:
+    if (
+        reports
+        and (world.is_elastic or not is_whole)
+        and source.plan.reasons
+        and source.plan.has_global_map
+        and is_of_user
+    ):
         line = "Each rank maps all samples, since %s. See strategy.explain_input(dataset)."
         notice(_log, line, with_advice(source.plan.reasons[0]))
     if reports and is_trained_on(call) and source.may_differ:
-        notice(_log, 'Ranks must read the same samples, but cannot compare those of this Python data: try check_input="every".')
+        notice(
+            _log,
+            "Ranks must read the same samples, but cannot compare those of this Python data: try "
+            'check_input="every".',
+        )
     return RankDataset(source, strategy)
 
 
 class RankDataset(input_lib.DistributedDataset):
-    """A distributed dataset whose elements hold the shards of this rank's replicas, read from a `BatchSource`.
+    """A distributed dataset whose elements hold the shards of this rank's replicas, read from a
+    `BatchSource`.
 
-    It is read on the host, by a plain iterator. TensorFlow's multi-device iterator runs its own threads, which on busy CPUs outlive
-    it when Keras drops it before its end, as `evaluate` does: seen as hangs and segmentation faults (2.21). The parent class is
-    there only because Keras 3 checks the input of `fit` against its name.
+    It is read on the host, by a plain iterator. TensorFlow's multi-device iterator runs its own
+    threads, which on busy CPUs outlive it when Keras drops it before its end, as `evaluate` does:
+    seen as hangs and segmentation faults (2.21). The parent class is there only because Keras 3
+    checks the input of `fit` against its name.
 
     Attributes:
         is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
@@ -83,7 +105,8 @@ class RankDataset(input_lib.DistributedDataset):
         self._source, self._dataset, self._strategy = source, source.dataset, strategy
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
-        self.epochs_replayed, self.has_replayed_pass = 0, False  # by `fast_forward`: a worker may resume, and then join
+        # By `fast_forward`: a worker may resume, and then join.
+        self.epochs_replayed, self.has_replayed_pass = 0, False
 
     def skip(self, count: int) -> RankDataset:
         return RankDataset(self._source.skip(count), self._strategy)
@@ -116,8 +139,11 @@ class RankDataset(input_lib.DistributedDataset):
     def cardinality(self) -> tf.Tensor:
         return self._source.num_batches
 
-    def reduce(self, initial_state: _State, reduce_fn: Callable[[_State, object], _State]) -> _State:
-        if tf.executing_eagerly():  # where `get_next_as_optional` does not return a TensorFlow optional
+    def reduce(
+        self, initial_state: _State, reduce_fn: Callable[[_State, object], _State]
+    ) -> _State:
+        # Where `get_next_as_optional` does not return a TensorFlow optional.
+        if tf.executing_eagerly():
             return functools.reduce(reduce_fn, self, initial_state)
         return super().reduce(initial_state, reduce_fn)
 
@@ -138,7 +164,10 @@ class RankDatasetSpec(RankIteratorSpec):
         return value._dataset
 
     def _from_components(self, components: tf.data.Dataset) -> RankDataset:
-        return RankDataset(_TracedInput(components, self._elements, self._padding), self._strategies[self._strategy_id])
+        return RankDataset(
+            _TracedInput(components, self._elements, self._padding),
+            self._strategies[self._strategy_id],
+        )
 
 
 class _TracedInput(BatchSource):
@@ -160,14 +189,19 @@ class _TracedInput(BatchSource):
         return self._padding
 
     def skip(self, steps: int) -> BatchSource:
-        raise UsageError("Call `skip` on a distributed dataset before passing it to a `tf.function`.", steps=steps)
+        raise UsageError(
+            "Call `skip` on a distributed dataset before passing it to a `tf.function`.",
+            steps=steps,
+        )
 
 
 def _drop(attributes: dict[str, object]) -> None:
-    """Destroys what a dead iterator held in a thread of its own, and waits for that only as long as it normally takes.
+    """Destroys what a dead iterator held in a thread of its own, and waits for that only as long as
+    it normally takes.
 
-    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is recorded, and sleeps on. The thread
-    that drops the iterator, as Keras does after each epoch, then waits for seconds (TensorFlow 2.22), and all ranks with it.
+    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
+    recorded, and sleeps on. The thread that drops the iterator, as Keras does after each epoch,
+    then waits for seconds (TensorFlow 2.22), and all ranks with it.
     """
     thread = threading.Thread(target=attributes.clear, name="tfdist-drop-iterator")
     thread.start()

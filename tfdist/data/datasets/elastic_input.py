@@ -1,4 +1,5 @@
-"""The input of an elastic job: each rank decodes its own samples, and keeps what it needs to decode any others.
+"""The input of an elastic job: each rank decodes its own samples, and keeps what it needs to decode
+any others.
 
 ```
 an element      the shards, the layout for which they were decoded, and the global batch before decoding, or its index
@@ -44,21 +45,41 @@ Reread = Callable[[int, World], object]
 _BATCHES_AT_ONCE = 2
 
 
-def for_elastic_steps(dataset: object, strategy: tf.distribute.Strategy, reread: Reread | None) -> object:
-    """The distributed dataset of a Keras method, as one of `PendingBatch` if the job is elastic and there is decoding to shard."""
-    if not isinstance(dataset, RankDataset) or not is_ours(strategy) or not group_of(strategy).global_world.is_elastic:
+def for_elastic_steps(
+    dataset: object, strategy: tf.distribute.Strategy, reread: Reread | None
+) -> object:
+    """The distributed dataset of a Keras method, as one of `PendingBatch` if the job is elastic and
+    there is decoding to shard.
+    """
+    if (
+        not isinstance(dataset, RankDataset)
+        or not is_ours(strategy)
+        or not group_of(strategy).global_world.is_elastic
+    ):
         return dataset
     source, group = dataset._source, group_of(strategy)
-    check_compatible({Feature.ELASTIC: True, Feature.PER_RANK_DATA: source.is_per_rank and not source.client_datasets})
+    check_compatible(
+        {
+            Feature.ELASTIC: True,
+            Feature.PER_RANK_DATA: source.is_per_rank and not source.client_datasets,
+        }
+    )
     if reread is not None:
-        return _ElasticDataset(_PartialReads(source, group, reread, checks=strategy.check_input != "off"), strategy)
+        return _ElasticDataset(
+            _PartialReads(source, group, reread, checks=strategy.check_input != "off"), strategy
+        )
     if not isinstance(source, GlobalInput):
         return dataset
-    source = source if source.is_whole else dataclasses.replace(source, is_whole=True)  # the user has distributed it
+    # The user has distributed it.
+    source = source if source.is_whole else dataclasses.replace(source, is_whole=True)
     if not source.plan.is_sharded:
         return RankDataset(source, strategy)
     # Local steps cannot ask other ranks for their longest sample.
-    maps_all = bool(source.padding_of_shards) and strategy.extended.runner.sync.has_local_steps and is_trained_on(current_call())
+    maps_all = (
+        bool(source.padding_of_shards)
+        and strategy.extended.runner.sync.has_local_steps
+        and is_trained_on(current_call())
+    )
     return _ElasticDataset(_MappedInput(source, group, maps_all=maps_all), strategy)
 
 
@@ -66,8 +87,13 @@ def as_iterated(data: object, world: World) -> object:
     """What an elastic job iterates in place of a user's data, and so reshuffles."""
     if not isinstance(data, tf.data.Dataset):
         return data
-    shards_maps = data.options().experimental_distribute.auto_shard_policy != tf.data.experimental.AutoShardPolicy.DATA
-    plan = GlobalInput(rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True).plan
+    shards_maps = (
+        data.options().experimental_distribute.auto_shard_policy
+        != tf.data.experimental.AutoShardPolicy.DATA
+    )
+    plan = GlobalInput(
+        rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True
+    ).plan
     return unmapped_batches(plan).dataset
 
 
@@ -110,28 +136,54 @@ class _ElasticDataset(RankDataset):
 
 
 class _Pipeline:
-    """The elements of a sharding plan, mapped for the layout that a variable has when each is read."""
+    """The elements of a sharding plan, mapped for the layout that a variable has when each is
+    read.
+    """
 
-    def __init__(self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan) -> None:
-        self.batches, self.layout = unmapped_batches(plan), host_variable([0, num_local, 1], tf.int64)
+    def __init__(
+        self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan
+    ) -> None:
+        self.batches, self.layout = (
+            unmapped_batches(plan),
+            host_variable([0, num_local, 1], tf.int64),
+        )
 
         def tag(before: tf.Tensor, batch: object) -> tuple[tf.Tensor, object]:
-            return accumulate(before, fingerprint_of(batch, coverage) % EVEN, (batch, self.layout.read_value()), check)
+            return accumulate(
+                before,
+                fingerprint_of(batch, coverage) % EVEN,
+                (batch, self.layout.read_value()),
+                check,
+            )
 
         def shard(batch: tf.Tensor, layout: tf.Tensor) -> tf.data.Dataset:
-            return self.batches.shard(batch, [layout[0] + local for local in range(num_local)], layout[1])
+            return self.batches.shard(
+                batch, [layout[0] + local for local in range(num_local)], layout[1]
+            )
 
         @no_autograph
         def read(fingerprint: tf.Tensor, tagged: tuple[tf.Tensor, tf.Tensor]) -> tf.data.Dataset:
-            return tf.data.Dataset.zip((tf.data.Dataset.from_tensors((fingerprint, *tagged)), shard(*tagged)))
+            return tf.data.Dataset.zip(
+                (tf.data.Dataset.from_tensors((fingerprint, *tagged)), shard(*tagged))
+            )
 
         tagged = fast_scan(self.batches.dataset, tf.constant(origin << NUMBER_BITS, tf.int64), tag)
-        maps = [each.node.dataset for each in plan.walk() if each.node.kind == "map" and each.scope == "local"]
+        maps = [
+            each.node.dataset
+            for each in plan.walk()
+            if each.node.kind == "map" and each.scope == "local"
+        ]
         if any(getattr(each, "_num_parallel_calls", None) is not None for each in maps):
-            self.dataset = tagged.interleave(read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True)
+            self.dataset = tagged.interleave(
+                read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True
+            )
         else:
             self.dataset = tagged.flat_map(read)
-        self.map_again = tf.function(lambda *tagged: shard(*tagged).get_single_element(), autograph=False, reduce_retracing=True)
+        self.map_again = tf.function(
+            lambda *tagged: shard(*tagged).get_single_element(),
+            autograph=False,
+            reduce_retracing=True,
+        )
 
 
 class _MappedInput(_ElasticInput):
@@ -142,7 +194,9 @@ class _MappedInput(_ElasticInput):
     def __init__(self, given: GlobalInput, group: ProcessGroup, *, maps_all: bool = False) -> None:
         super().__init__(given, group)
         self._maps_all, num_local = maps_all, 1 if maps_all else given.world.num_local
-        self._pipeline = cached_on_dataset(_Pipeline)(num_local, given.check, given.coverage, given.origin, given.plan)
+        self._pipeline = cached_on_dataset(_Pipeline)(
+            num_local, given.check, given.coverage, given.origin, given.plan
+        )
         dataset = in_order(self._pipeline.dataset.with_options(given.whole.options()))
         self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if given.reads_ahead else dataset
 
@@ -160,7 +214,11 @@ class _MappedInput(_ElasticInput):
         shards = shards if layout.numpy().tolist() == self._layout() else self._map_again(batch)
         self._group.record_fingerprint(fingerprint)
         padding = self._given.padding_of_shards
-        return pad_to_longest(shards, padding, self._group.all_reduce_max) if padding and not self._maps_all else self._own(shards)
+        return (
+            pad_to_longest(shards, padding, self._group.all_reduce_max)
+            if padding and not self._maps_all
+            else self._own(shards)
+        )
 
     def first_shards(self) -> Sequence[object]:
         return self._own(self._map_again(first_unshuffled(self._pipeline.batches.dataset)))
@@ -170,7 +228,11 @@ class _MappedInput(_ElasticInput):
 
     def _own(self, shards: Sequence[object]) -> Sequence[object]:
         world = self._group.global_world
-        return [take_shard(shards[0], each, world.num_replicas) for each in world.parts] if self._maps_all else shards
+        return (
+            [take_shard(shards[0], each, world.num_replicas) for each in world.parts]
+            if self._maps_all
+            else shards
+        )
 
     def _map_again(self, batch: object) -> Sequence[object]:
         with tf.device("CPU:0"):
@@ -181,10 +243,16 @@ class _MappedInput(_ElasticInput):
 class _PartialReads(_ElasticInput):
     """The elements of a `ShardReader`."""
 
-    def __init__(self, given: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool) -> None:
+    def __init__(
+        self, given: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool
+    ) -> None:
         super().__init__(given, group)
         self._reread, self._checks = reread, checks
-        self._dataset = without_read_ahead(given.whole) if forbids_reading_ahead(current_call()) else given.whole
+        self._dataset = (
+            without_read_ahead(given.whole)
+            if forbids_reading_ahead(current_call())
+            else given.whole
+        )
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -202,4 +270,6 @@ class _PartialReads(_ElasticInput):
 
     def _read(self, index: int) -> dict[str, tf.Tensor]:
         with tf.device("CPU:0"):
-            return structure.normalize_element(self._reread(index, self._group.global_world), self.dataset.element_spec)
+            return structure.normalize_element(
+                self._reread(index, self._group.global_world), self.dataset.element_spec
+            )

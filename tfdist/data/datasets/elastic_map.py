@@ -1,4 +1,6 @@
-"""Splits a pipeline into its global batches before any map, and a function that maps a rank's samples of one."""
+"""Splits a pipeline into its global batches before any map, and a function that maps a rank's
+samples of one.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ from tfdist.data.sharding_plan import BATCHES, ShardingPlan
 class UnmappedBatches(NamedTuple):
     """Global batches that do not depend on the ranks.
 
-    `shard(batch, replicas, num_replicas)` returns a dataset of one element, the mapped shards of these consecutive replicas.
+    `shard(batch, replicas, num_replicas)` returns a dataset of one element, the mapped shards of
+    these consecutive replicas.
     """
 
     dataset: tf.data.Dataset
@@ -38,10 +41,18 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
     if node.kind == "zip":
 
         def regroup(of_inputs: Sequence[Sequence[object]]) -> object:
-            return tuple(nest.pack_sequence_as(node.dataset._datasets, each) for each in zip(*of_inputs, strict=True))
+            return tuple(
+                nest.pack_sequence_as(node.dataset._datasets, each)
+                for each in zip(*of_inputs, strict=True)
+            )
 
-        def shard(batches: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
-            shards = tuple(each.shard(batch, replicas, count) for each, batch in zip(inputs, batches, strict=True))
+        def shard(
+            batches: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor
+        ) -> tf.data.Dataset:
+            shards = tuple(
+                each.shard(batch, replicas, count)
+                for each, batch in zip(inputs, batches, strict=True)
+            )
             return fast_map(tf.data.Dataset.zip(shards), regroup)
 
         return UnmappedBatches(tf.data.Dataset.zip(tuple(each.dataset for each in inputs)), shard)
@@ -55,20 +66,33 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
 
 def _take(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
     is_scalar = isinstance(batch, tf.Tensor) and batch.shape.rank == 0
-    return tf.data.Dataset.from_tensors(tuple(batch if is_scalar else take_shard(batch, each, count) for each in replicas))
+    return tf.data.Dataset.from_tensors(
+        tuple(batch if is_scalar else take_shard(batch, each, count) for each in replicas)
+    )
 
 
 def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
     def shard(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
         bounds = [shard_bounds(count_samples(batch), each, count) for each in replicas]
         end = bounds[-1][1]
-        start = tf.minimum(bounds[0][0], end - 1)  # without a sample there would be no element: one is mapped, and dropped
+        # Without a sample there would be no element: one is mapped, and dropped.
+        start = tf.minimum(bounds[0][0], end - 1)
         own = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
-        mapped = remap(samples.maps, on_element(lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), own), own)
+        mapped = remap(
+            samples.maps,
+            on_element(lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), own),
+            own,
+        )
         if any(tensor.dtype == tf.resource for tensor in mapped._map_func.function.captured_inputs):
-            # A map that reads a variable or table gets a control edge, on which tf.data's fusion of map and batch fails.
+            # A map that reads a variable or table gets a control edge, on which tf.data's fusion of
+            # map and batch fails.
             mapped = mapped.take(end - start)
         local = batching.tagged_batches(mapped, end - start)
-        return fast_map(local, lambda pair: tuple(slice_batch(pair[0], first - start, last - start) for first, last in bounds))
+        return fast_map(
+            local,
+            lambda pair: tuple(
+                slice_batch(pair[0], first - start, last - start) for first, last in bounds
+            ),
+        )
 
     return UnmappedBatches(batching.global_batches(samples.dataset), shard)

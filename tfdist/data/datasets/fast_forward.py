@@ -1,4 +1,6 @@
-"""Fast-forwards the data of a `fit` over the epochs that a resumed run, or a joining worker, has missed."""
+"""Fast-forwards the data of a `fit` over the epochs that a resumed run, or a joining worker, has
+missed.
+"""
 
 import itertools
 import logging
@@ -20,15 +22,18 @@ _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
 
 
 def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
-    """Repeats what Keras did to the training and validation data before `epoch`; in its order, since they may share a shuffle.
+    """Repeats what Keras did to the training and validation data before `epoch`; in its order,
+    since they may share a shuffle.
 
-    `iterators` is the number that it had created over the training `data`. An epoch reads only the first that it creates.
+    `iterators` is the number that it had created over the training `data`. An epoch reads only the
+    first that it creates.
     """
     if not isinstance(data, RankDataset):
         return
     given, validation = call.arguments, validation_data(data, call)
     if interleaves(data, validation, call):
-        validation = None  # the training iterator is older than some validations; see `ShuffleState`
+        # The training iterator is older than some validations; see `ShuffleState`.
+        validation = None
     first, steps = given.get("initial_epoch") or 0, given.get("steps_per_epoch")
     for each in range(first + data.epochs_replayed, epoch):
         data.epochs_replayed += 1
@@ -37,7 +42,9 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
             _replay_pass(data, steps and steps * (epoch - first))
         for _ in range(count - 1):
             iter(data)
-        if validation is not None and call.model._should_eval(each, given.get("validation_freq", 1)):
+        if validation is not None and call.model._should_eval(
+            each, given.get("validation_freq", 1)
+        ):
             _replay_validation(validation, given.get("validation_steps"))
     for _ in range(iterators - data.iterators_made):
         iter(data)
@@ -47,19 +54,28 @@ def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
     """The validation data as Keras will distribute it, if it has shuffles to replay."""
     given = call.arguments.get("validation_data")
     if isinstance(given, tf.data.Dataset) and shuffles_of(given):
-        given = distribute_dataset(given, data._strategy, data._strategy.extended.runner.inputs)  # without comparing ranks
+        # Without comparing ranks.
+        given = distribute_dataset(given, data._strategy, data._strategy.extended.runner.inputs)
     validation = for_elastic_steps(given, data._strategy, None)
-    return validation if isinstance(validation, RankDataset) and shuffles_of(validation._dataset) else None
+    return (
+        validation
+        if isinstance(validation, RankDataset) and shuffles_of(validation._dataset)
+        else None
+    )
 
 
 def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -> bool:
     """Whether validation uses a shuffle of the training data in the middle of a pass over that."""
-    is_shared = validation is not None and set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
+    is_shared = validation is not None and set(shuffles_of(validation._dataset)) & set(
+        shuffles_of(data._dataset)
+    )
     return bool(is_shared and call.arguments.get("steps_per_epoch"))
 
 
 def _replay_validation(data: RankDataset, steps: int | None) -> None:
-    """For a whole pass, Keras 2 creates an unread iterator before it, and Keras 3 after it if the length is known."""
+    """For a whole pass, Keras 2 creates an unread iterator before it, and Keras 3 after it if the
+    length is known.
+    """
     length = int(data.cardinality)
     if not KERAS_3 and steps in (None, length):
         iter(data)
@@ -71,11 +87,19 @@ def _replay_validation(data: RankDataset, steps: int | None) -> None:
 def _replay_pass(data: RankDataset, steps: int | None) -> None:
     dataset, is_first = data._source.undecoded, not data.has_replayed_pass
     is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
-    limit = steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1) if steps and steps > 0 else None
+    limit = (
+        steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1)
+        if steps and steps > 0
+        else None
+    )
     data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
     reads = must_read(dataset, is_first=is_first) and bool(limit or not is_endless)
     if reads and is_first and data._strategy.is_chief:
-        notice(_log, "Rereading earlier data to restore its order: it is shuffled before `cache`, `repeat` or `concatenate`.")
+        notice(
+            _log,
+            "Rereading earlier data to restore its order: it is shuffled before `cache`, "
+            "`repeat` or `concatenate`.",
+        )
     replay_pass(dataset, iter, limit, reads=reads)
 
 
@@ -88,11 +112,19 @@ def must_read(dataset: tf.data.Dataset, *, is_first: bool) -> bool:
     ```
     """
     kinds = ("RepeatDataset", "ConcatenateDataset", *(("CacheDataset",) if is_first else ()))
-    return any(shuffles_of(each._inputs()[-1]) for each in sources(dataset) if type(each).__name__.endswith(kinds))
+    return any(
+        shuffles_of(each._inputs()[-1])
+        for each in sources(dataset)
+        if type(each).__name__.endswith(kinds)
+    )
 
 
 def replay_pass(
-    dataset: tf.data.Dataset, iterate: Callable[[tf.data.Dataset], tf.data.Iterator], limit: int | None = None, *, reads: bool
+    dataset: tf.data.Dataset,
+    iterate: Callable[[tf.data.Dataset], tf.data.Iterator],
+    limit: int | None = None,
+    *,
+    reads: bool,
 ) -> None:
     """Changes the order as reading up to `limit` elements does."""
     with tf.device("CPU:0"):
@@ -107,6 +139,8 @@ def replay_pass(
 def _without_decoding(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """A pipeline up to the last transformation that decides the order or the end of a pass."""
     last = dataset
-    while len(last._inputs()) == 1 and not any(kind in type(original_of(last)).__name__ for kind in _ORDERING):
+    while len(last._inputs()) == 1 and not any(
+        kind in type(original_of(last)).__name__ for kind in _ORDERING
+    ):
         (last,) = last._inputs()
     return last.with_options(dataset.options())

@@ -1,8 +1,9 @@
 """`map` and `scan` for our own functions, with iterators that start in a fraction of the time.
 
-TensorFlow optimizes the functions of a dataset whenever an iterator is created, which Keras 3 does twice an epoch. That costs about
-0.2 ms per op, most of the start-up time of the functions that shard batches. It skips functions that are marked as
-keeping integers on their device; on the host, where datasets are read, that attribute changes nothing else.
+TensorFlow optimizes the functions of a dataset whenever an iterator is created, which Keras 3 does
+twice an epoch. That costs about 0.2 ms per op, most of the start-up time of the functions that
+shard batches. It skips functions that are marked as keeping integers on their device; on the host,
+where datasets are read, that attribute changes nothing else.
 """
 
 import inspect
@@ -13,37 +14,58 @@ import tensorflow as tf
 from tensorflow.python.data.ops import dataset_ops
 from tensorflow.python.data.util import structure
 
-# Handing an element to another thread takes longer than any of our functions. TensorFlow 2.15 lacks the second option.
+# Handing an element to another thread takes longer than any of our functions. TensorFlow 2.15 lacks
+# the second option.
 _IN_CALLING_THREAD = {"use_inter_op_parallelism": False}
 if "force_synchronous" in inspect.signature(tf.raw_ops.MapDataset).parameters:
     _IN_CALLING_THREAD["force_synchronous"] = True
-# Traced functions with their output specs, shared by all datasets so that a later `fit` starts sooner.
+# Traced functions with their output specs, shared by all datasets so that a later `fit` starts
+# sooner.
 _traced: dict[Hashable, tuple[Any, Any]] = {}
 
 
-def fast_map(dataset: tf.data.Dataset, function: Callable[..., object], *key: Hashable) -> tf.data.Dataset:
+def fast_map(
+    dataset: tf.data.Dataset, function: Callable[..., object], *key: Hashable
+) -> tf.data.Dataset:
     """Maps sequentially, passing each element as one argument.
 
-    `key` is all that the function depends on besides the element spec; it is traced once per key, or every time without one.
+    `key` is all that the function depends on besides the element spec; it is traced once per key,
+    or every time without one.
     """
     traced, spec = _trace(function, (dataset.element_spec,), key)
-    return wrap_variant(tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec)), spec, dataset)
+    return wrap_variant(
+        tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec)),
+        spec,
+        dataset,
+    )
 
 
-def fast_scan(dataset: tf.data.Dataset, state: tf.Tensor, function: Callable[..., object], *key: Hashable) -> tf.data.Dataset:
+def fast_scan(
+    dataset: tf.data.Dataset, state: tf.Tensor, function: Callable[..., object], *key: Hashable
+) -> tf.data.Dataset:
     """As `Dataset.scan`; see `fast_map` for `key`."""
-    traced, (_, spec) = _trace(function, (tf.TensorSpec.from_tensor(state), dataset.element_spec), key)
-    return wrap_variant(tf.raw_ops.ScanDataset(initial_state=[state], **_arguments(dataset, traced, spec)), spec, dataset)
+    traced, (_, spec) = _trace(
+        function, (tf.TensorSpec.from_tensor(state), dataset.element_spec), key
+    )
+    return wrap_variant(
+        tf.raw_ops.ScanDataset(initial_state=[state], **_arguments(dataset, traced, spec)),
+        spec,
+        dataset,
+    )
 
 
 def wrap_variant(variant: tf.Tensor, spec: object, upstream: tf.data.Dataset) -> tf.data.Dataset:
-    """The result of a raw op as a dataset that knows its input, as the results of the public methods do."""
+    """The result of a raw op as a dataset that knows its input, as the results of the public
+    methods do.
+    """
     dataset = dataset_ops._VariantDataset(variant, spec)
     dataset._inputs = lambda: [upstream]
     return dataset
 
 
-def _trace(function: Callable[..., object], inputs: tuple[object, ...], key: tuple[Hashable, ...]) -> tuple[Any, Any]:
+def _trace(
+    function: Callable[..., object], inputs: tuple[object, ...], key: tuple[Hashable, ...]
+) -> tuple[Any, Any]:
     """The function on flat lists of tensors, as datasets call it, and the spec of its result."""
     cache, full_key = _traced if key else {}, (key, repr(inputs))
     specs = []
@@ -54,13 +76,20 @@ def _trace(function: Callable[..., object], inputs: tuple[object, ...], key: tup
         return structure.to_tensor_list(specs[-1], result)
 
     if full_key not in cache:
-        signature, attributes = structure.get_flat_tensor_specs(inputs), {"experimental_ints_on_device": True}
-        traced = tf.function(call, input_signature=signature, autograph=False, experimental_attributes=attributes)
+        signature, attributes = (
+            structure.get_flat_tensor_specs(inputs),
+            {"experimental_ints_on_device": True},
+        )
+        traced = tf.function(
+            call, input_signature=signature, autograph=False, experimental_attributes=attributes
+        )
         cache[full_key] = traced.get_concrete_function(), specs[-1]
     return cache[full_key]
 
 
-def _arguments(dataset: tf.data.Dataset, traced: tf.types.experimental.ConcreteFunction, spec: object) -> dict[str, object]:
+def _arguments(
+    dataset: tf.data.Dataset, traced: tf.types.experimental.ConcreteFunction, spec: object
+) -> dict[str, object]:
     return {
         "input_dataset": dataset._variant_tensor,
         "f": traced,

@@ -19,7 +19,14 @@ from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.datasets.sharded_map import ShardedMap
 from tfdist.data.fingerprint import Coverage, has_labels
-from tfdist.data.sharding_plan import BATCHES, explain_plan, Node, plan_sharding, ShardingPlan, with_global_batch_caches
+from tfdist.data.sharding_plan import (
+    BATCHES,
+    explain_plan,
+    Node,
+    plan_sharding,
+    ShardingPlan,
+    with_global_batch_caches,
+)
 from tfdist.errors import ArgumentTypeError
 
 InputCheck = Literal["auto", "every", "first", "off"]
@@ -31,10 +38,13 @@ READ_AHEAD_STEPS = 2
 
 @dataclasses.dataclass(eq=False)
 class GlobalInput(BatchSource):
-    """This rank's shards of each global batch; a shard is empty where a batch has fewer samples than there are replicas.
+    """This rank's shards of each global batch.
 
-    Every rank iterates over the whole dataset, so all must read the same samples in the same order, and all see each batch and the
-    end. The costly part, decoding and augmentation, is done for the rank's own samples where `plan_sharding` allows it.
+    A shard is empty where a batch has fewer samples than there are replicas.
+
+    Every rank iterates over the whole dataset, so all must read the same samples in the same order,
+    and all see each batch and the end. The costly part, decoding and augmentation, is done for the
+    rank's own samples where `plan_sharding` allows it.
 
     ```
     2 ranks with 2 replicas each, a batch of 8 samples
@@ -45,10 +55,12 @@ class GlobalInput(BatchSource):
 
     whole: tf.data.Dataset = dataclasses.field()  # required, unlike in the base class
     world: World
-    reads_ahead: bool = True  # what is prefetched from a generator is lost with the iterator, and ranks differ in how much
+    # What is prefetched from a generator is lost with the iterator, and ranks differ in how much.
+    reads_ahead: bool = True
     shards_maps: bool = True  # whether each rank maps only its own samples
     check: InputCheck = "auto"
-    is_whole: bool = False  # whether the step shards the batches instead, since the ranks may change
+    # Whether the step shards the batches instead, since the ranks may change.
+    is_whole: bool = False
 
     def __post_init__(self) -> None:
         if not self.reads_ahead:
@@ -81,7 +93,11 @@ class GlobalInput(BatchSource):
 
     @functools.cached_property
     def padding_of_shards(self) -> Padding:
-        local = [Batching(each.node) for each in self.plan.walk() if each.node.kind in BATCHES and each.scope == "local"]
+        local = [
+            Batching(each.node)
+            for each in self.plan.walk()
+            if each.node.kind in BATCHES and each.scope == "local"
+        ]
         return next((batching.padding for batching in local if batching.padding), ())
 
     @functools.cached_property
@@ -92,38 +108,65 @@ class GlobalInput(BatchSource):
             return self.whole
         if self.world.size == 1:
             local, count = self.world.parts, self.world.num_replicas
-            return fast_map(self.whole, lambda batch: tuple(take_shard(batch, each, count) for each in local), "shards", self.world)
+            return fast_map(
+                self.whole,
+                lambda batch: tuple(take_shard(batch, each, count) for each in local),
+                "shards",
+                self.world,
+            )
         sharded = ShardedMap(self.world, self.check, self.coverage).build(self.origin, self.plan)
         sharded = in_order(sharded.with_options(self.whole.options()))
         return sharded.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else sharded
 
     @property
     def coverage(self) -> Coverage:
-        """Stateful functions may augment differently on each rank, which is harmless: then only labels are compared."""
+        """Stateful functions may augment differently on each rank, which is harmless: then only
+        labels are compared.
+        """
         if self.check == "every":
             return "all"
-        return "labels" if any(has_state(node.dataset) for node in self.plan.global_nodes()) else "start"
+        return (
+            "labels"
+            if any(has_state(node.dataset) for node in self.plan.global_nodes())
+            else "start"
+        )
 
     @property
     def may_differ(self) -> bool:
-        """Whether Python code may yield different samples on each rank, with nothing of them being compared."""
-        is_covered = self.check == "off" or self.coverage != "labels" or has_labels(self.whole.element_spec)
+        """Whether Python code may yield different samples on each rank, with nothing of them being
+        compared.
+        """
+        is_covered = (
+            self.check == "off" or self.coverage != "labels" or has_labels(self.whole.element_spec)
+        )
         return not is_covered and bool(facts_of(self.whole)["Python"])
 
     @property
     def origin(self) -> int:
-        """The initial fingerprint. Where only labels are compared, it covers the facts of the dataset."""
+        """The initial fingerprint.
+
+        Where only labels are compared, it covers the facts of the dataset.
+        """
         if self.coverage != "labels":
             return 0
-        facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}  # which may make no difference
+        # Which may make no difference.
+        facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}
         return zlib.crc32(json.dumps(facts).encode())
 
     def batch_like(self, *, may_read: bool) -> object:
-        shards = self.dataset.element_spec[1] if self.elements == "fingerprinted shards" else self.dataset.element_spec
+        shards = (
+            self.dataset.element_spec[1]
+            if self.elements == "fingerprinted shards"
+            else self.dataset.element_spec
+        )
         spec = shards[0] if self.world.num_local > 1 and not self.is_whole else shards
         dense = [each.shape for each in tf.nest.flatten(spec) if isinstance(each, tf.TensorSpec)]
-        if not may_read or all(shape.rank is not None and shape[1:].is_fully_defined() for shape in dense):
-            return tf.nest.map_structure(lambda each: each if hasattr(each, "shape") else None, spec)
+        if not may_read or all(
+            shape.rank is not None and shape[1:].is_fully_defined() for shape in dense
+        ):
+            return tf.nest.map_structure(
+                lambda each: each if hasattr(each, "shape") else None, spec
+            )
         return first_unshuffled(without_read_ahead(self.whole))
 
 
@@ -131,14 +174,23 @@ def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
     """Describes how a dataset is sharded under its `AutoShardPolicy`; see `explain_plan`."""
     if not isinstance(dataset, tf.data.Dataset):
         raise ArgumentTypeError(
-            "`explain_input` takes a tf.data.Dataset that is not distributed yet. With arrays, each rank takes its shard of each "
-            "batch; a PyDataset is read in part if it defines `rows` and `num_rows`.",
+            "`explain_input` takes a tf.data.Dataset that is not distributed yet. With arrays, "
+            "each rank takes its shard of each batch; a PyDataset is read in part if it defines "
+            "`rows` and `num_rows`.",
             dataset=type(dataset).__name__,
         )
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy in (_POLICY.FILE, _POLICY.OFF):
-        return f"With the policy {policy.name}, each rank reads its own data and applies every transformation to it."
-    return explain_plan(GlobalInput(dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic).plan, world.size)
+        return (
+            f"With the policy {policy.name}, each rank reads its own data and applies every "
+            "transformation to it."
+        )
+    return explain_plan(
+        GlobalInput(
+            dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic
+        ).plan,
+        world.size,
+    )
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:

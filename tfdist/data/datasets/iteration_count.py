@@ -1,4 +1,6 @@
-"""Creation of dataset iterators, and their count, which determines the order of a dataset that reshuffles."""
+"""Creation of dataset iterators, and their count, which determines the order of a dataset that
+reshuffles.
+"""
 
 import functools
 
@@ -12,7 +14,10 @@ from tfdist.data.datasets.resources import graph_of, original_of
 _COUNT = "tfdist_iterated"
 
 
-@patch("Each iterator reshuffles a dataset, also one that the user creates to look at a batch, and tf.data does not count them.")
+@patch(
+    "Each iterator reshuffles a dataset, also one that the user creates to look at a batch, and "
+    "tf.data does not count them."
+)
 def count_iterators(patch: Patch) -> None:
     """Makes shuffles count the iterators that are created over them."""
     create = tf.data.Dataset.__iter__
@@ -32,12 +37,18 @@ def count_iterators(patch: Patch) -> None:
 
 def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
     """The user's shuffles and random sources that a pipeline draws from, the last first."""
-    return [original for original in map(original_of, sources(dataset)) if hasattr(original, "_seed2")]
+    return [
+        original for original in map(original_of, sources(dataset)) if hasattr(original, "_seed2")
+    ]
 
 
 def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
     """The shuffles and random sources that give each iterator another order."""
-    return [shuffle for shuffle in shuffles_of(dataset) if getattr(shuffle, "_reshuffle_each_iteration", True)]
+    return [
+        shuffle
+        for shuffle in shuffles_of(dataset)
+        if getattr(shuffle, "_reshuffle_each_iteration", True)
+    ]
 
 
 def times_shuffled(shuffle: tf.data.Dataset) -> int:
@@ -51,7 +62,9 @@ def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
 
 
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
-    """Does to the order what reading from a new iterator does: only then does a shuffle create the iterator of its input."""
+    """Does to the order what reading from a new iterator does: only then does a shuffle create the
+    iterator of its input.
+    """
     shuffles = [source for source in sources(dataset) if hasattr(original_of(source), "_seed2")]
     for upstream in (source for shuffle in shuffles for source in shuffle._inputs()):
         if shuffles_of(upstream):
@@ -66,16 +79,22 @@ def iteration_count(dataset: object) -> int:
 
 
 def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
-    """Creates iterators until there have been `times`, so that the next one has the same order as elsewhere."""
+    """Creates iterators until there have been `times`, so that the next one has the same order as
+    elsewhere.
+    """
     for _ in range(times - iteration_count(dataset)):
         iter(dataset)
 
 
 def first_unshuffled(dataset: tf.data.Dataset) -> object:
-    """The first element of a copy without shuffles, so that reading it does not change the dataset's order."""
+    """The first element of a copy without shuffles, so that reading it does not change the
+    dataset's order.
+    """
     graph = graph_of(dataset)
     # The copy shares the dataset's caches, and could fill them in the wrong order.
-    caches_order = any("Cache" in type(each).__name__ and shuffles_of(each) for each in sources(dataset))
+    caches_order = any(
+        "Cache" in type(each).__name__ and shuffles_of(each) for each in sources(dataset)
+    )
     removed = ("ShuffleDataset", "CacheDataset") if caches_order else ("ShuffleDataset",)
     upstream = {node.name: node.input[0] for node in graph.node if node.op.startswith(removed)}
     for node in graph.node:

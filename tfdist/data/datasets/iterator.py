@@ -18,14 +18,28 @@ from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 from tfdist.data.dummy_samples import can_copy
 
-_STAY_ON_HOST = (tf.string, tf.variant, tf.int32)  # TensorFlow keeps these in host memory even for a GPU
+# TensorFlow keeps these in host memory even for a GPU.
+_STAY_ON_HOST = (tf.string, tf.variant, tf.int32)
 
 
 class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIteratorInterface):
-    """Yields the shards of this rank's replicas for each step, from an iterator over the dataset of a `BatchSource`."""
+    """Yields the shards of this rank's replicas for each step, from an iterator over the dataset of
+    a `BatchSource`.
+    """
 
-    def __init__(self, iterator: tf.data.Iterator, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> None:
-        self._iterator, self._strategy, self._elements, self._padding = iterator, strategy, elements, padding
+    def __init__(
+        self,
+        iterator: tf.data.Iterator,
+        strategy: tf.distribute.Strategy,
+        elements: Elements,
+        padding: Padding,
+    ) -> None:
+        self._iterator, self._strategy, self._elements, self._padding = (
+            iterator,
+            strategy,
+            elements,
+            padding,
+        )
         self._ahead: ReadAhead | None = None
         self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
 
@@ -33,10 +47,21 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return self
 
     def read_ahead(self) -> None:
-        """From now on, copies each batch to the GPUs during the step before; batches must then be taken by `next` only."""
+        """From now on, copies each batch to the GPUs during the step before; batches must then be
+        taken by `next` only.
+        """
         devices = self._strategy.extended.worker_devices
-        if are_gpus(devices) and self._elements in ("shards", "fingerprinted shards") and not self._padding and self._ahead is None:
-            self._ahead = ReadAhead(self._iterator.get_next, devices, has_fingerprint=self._elements == "fingerprinted shards")
+        if (
+            are_gpus(devices)
+            and self._elements in ("shards", "fingerprinted shards")
+            and not self._padding
+            and self._ahead is None
+        ):
+            self._ahead = ReadAhead(
+                self._iterator.get_next,
+                devices,
+                has_fingerprint=self._elements == "fingerprinted shards",
+            )
 
     def __next__(self) -> object:
         try:
@@ -45,7 +70,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             raise StopIteration from None
 
     def get_next(self) -> object:
-        """The shards of the next batch. Only with per-rank data must ranks communicate to find out whether there is one."""
+        """The shards of the next batch.
+
+        Only with per-rank data must ranks communicate to find out whether there is one.
+        """
         return self._distribute(read_in_order(self._read))
 
     def _read(self) -> object:
@@ -53,7 +81,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             return self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next)
         any_rank_has_data, batches = self._next_per_rank()
         # When all ranks have ended, the exhausted iterator raises the error.
-        return tf.cond(any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches])
+        return tf.cond(
+            any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches]
+        )
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """The shards of the next batch, or an empty optional at the end."""
@@ -61,8 +91,13 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             value, call = next(self, None), current_call()
             if call is None or getattr(call.model, "steps_per_execution", None) in (None, 1):
                 return _Optional(value)
-            # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only TensorFlow's.
-            return tf.experimental.Optional.empty(None) if value is None else tf.experimental.Optional.from_value(value)
+            # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only
+            # TensorFlow's.
+            return (
+                tf.experimental.Optional.empty(None)
+                if value is None
+                else tf.experimental.Optional.from_value(value)
+            )
         if self._elements == "replica batches":
             any_rank_has_data, batches = self._next_per_rank()
             return self._optional(any_rank_has_data, lambda: batches)
@@ -72,9 +107,14 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return element if is_ready else self._optional(element.has_value(), element.get_value)
 
     def position(self) -> tuple[tf.Tensor, Future[object] | None]:
-        """The iterator's state, including shuffle buffers. Datasets that call Python cannot be serialized."""
+        """The iterator's state, including shuffle buffers.
+
+        Datasets that call Python cannot be serialized.
+        """
         pending = self._ahead.settle() if self._ahead else None
-        return tf.raw_ops.SerializeIterator(resource_handle=self._iterator._iterator_resource, external_state_policy=1), pending
+        return tf.raw_ops.SerializeIterator(
+            resource_handle=self._iterator._iterator_resource, external_state_policy=1
+        ), pending
 
     def seek(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
         """Restores a state that `position` returned."""
@@ -82,13 +122,17 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         if self._ahead:
             self._ahead.settle()
             self._ahead.pending = pending
-        tf.raw_ops.DeserializeIterator(resource_handle=self._iterator._iterator_resource, serialized=state)
+        tf.raw_ops.DeserializeIterator(
+            resource_handle=self._iterator._iterator_resource, serialized=state
+        )
 
     @property
     def element_spec(self) -> object:
         return distributed_spec(self._iterator.element_spec, self._strategy, self._elements)
 
-    def _optional(self, has_value: tf.Tensor, element: Callable[[], object]) -> tf.experimental.Optional:
+    def _optional(
+        self, has_value: tf.Tensor, element: Callable[[], object]
+    ) -> tf.experimental.Optional:
         return tf.cond(
             has_value,
             lambda: tf.experimental.Optional.from_value(self._distribute(element())),
@@ -96,14 +140,23 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def _next_per_rank(self) -> tuple[tf.Tensor, list[object]]:
-        """Whether any rank has data left, and a batch for each local replica: an empty one where this rank has none."""
+        """Whether any rank has data left, and a batch for each local replica: an empty one where
+        this rank has none.
+        """
         group, replicas = self._strategy.extended.group, self._strategy.extended.worker_devices
         found = group.timed_read(lambda: [self._iterator.get_next_as_optional() for _ in replicas])
-        ranks_with_data = group.barrier(lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64))
+        ranks_with_data = group.barrier(
+            lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)
+        )
         empty = functools.partial(tf.nest.map_structure, empty_like, self._iterator.element_spec)
         batches = [tf.cond(each.has_value(), each.get_value, empty) for each in found]
         runner = self._strategy.extended.runner
-        if group.active_world.has_peers and current_call() is not None and not runner.options.is_pipeline and can_copy(batches[0]):
+        if (
+            group.active_world.has_peers
+            and current_call() is not None
+            and not runner.options.is_pipeline
+            and can_copy(batches[0])
+        ):
             with tf.device("CPU:0"):
                 have_some_ended = (ranks_with_data > 0) & (ranks_with_data < group.size)
             if not tf.executing_eagerly() or have_some_ended:
@@ -119,16 +172,23 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         is_one = len(self._strategy.extended.worker_devices) == 1
         shards = (element,) if is_one and self._elements != "replica batches" else tuple(element)
         if self._padding:
-            shards = pad_to_longest(shards, self._padding, self._strategy.extended.group.all_reduce_max)
+            shards = pad_to_longest(
+                shards, self._padding, self._strategy.extended.group.all_reduce_max
+            )
         return shards[0] if is_one else distribute_utils.regroup(shards)
 
     @property
     def _type_spec(self) -> RankIteratorSpec:
-        return RankIteratorSpec.of(self._iterator._type_spec, self._strategy, self._elements, self._padding)
+        return RankIteratorSpec.of(
+            self._iterator._type_spec, self._strategy, self._elements, self._padding
+        )
 
 
 class _Optional:
-    """What Keras 3 uses of an optional in each step. Filling and emptying TensorFlow's takes 5 ms eagerly, on 2 cores."""
+    """What Keras 3 uses of an optional in each step.
+
+    Filling and emptying TensorFlow's takes 5 ms eagerly, on 2 cores.
+    """
 
     def __init__(self, value: object) -> None:
         self._value = value
@@ -144,13 +204,28 @@ class RankIteratorSpec(tf.TypeSpec):
     """Lets a `tf.function` take a `RankIterator`."""
 
     # A type spec must consist of plain values, so it refers to its strategy by id.
-    _strategies: ClassVar[weakref.WeakValueDictionary[int, tf.distribute.Strategy]] = weakref.WeakValueDictionary()
+    _strategies: ClassVar[weakref.WeakValueDictionary[int, tf.distribute.Strategy]] = (
+        weakref.WeakValueDictionary()
+    )
 
-    def __init__(self, inner: tf.TypeSpec, strategy_id: int, elements: Elements, padding: Padding) -> None:
-        self._inner, self._strategy_id, self._elements, self._padding = inner, strategy_id, elements, padding
+    def __init__(
+        self, inner: tf.TypeSpec, strategy_id: int, elements: Elements, padding: Padding
+    ) -> None:
+        self._inner, self._strategy_id, self._elements, self._padding = (
+            inner,
+            strategy_id,
+            elements,
+            padding,
+        )
 
     @classmethod
-    def of(cls, inner: tf.TypeSpec, strategy: tf.distribute.Strategy, elements: Elements, padding: Padding) -> RankIteratorSpec:
+    def of(
+        cls,
+        inner: tf.TypeSpec,
+        strategy: tf.distribute.Strategy,
+        elements: Elements,
+        padding: Padding,
+    ) -> RankIteratorSpec:
         cls._strategies[id(strategy)] = strategy
         return cls(inner, id(strategy), elements, padding)
 
@@ -169,7 +244,9 @@ class RankIteratorSpec(tf.TypeSpec):
         return value._iterator
 
     def _from_components(self, components: tf.data.Iterator) -> RankIterator:
-        return RankIterator(components, self._strategies[self._strategy_id], self._elements, self._padding)
+        return RankIterator(
+            components, self._strategies[self._strategy_id], self._elements, self._padding
+        )
 
 
 def distributed_spec(spec: Any, strategy: tf.distribute.Strategy, elements: Elements) -> object:
@@ -181,22 +258,29 @@ def distributed_spec(spec: Any, strategy: tf.distribute.Strategy, elements: Elem
     spec = spec[1] if elements == "fingerprinted shards" else spec
     if num_local == 1 or elements == "whole batches":
         return spec
-    shard = tf.nest.map_structure(lambda first, *rest: first.most_specific_common_supertype(rest), *spec)
+    shard = tf.nest.map_structure(
+        lambda first, *rest: first.most_specific_common_supertype(rest), *spec
+    )
     return input_lib._create_distributed_tensor_spec(strategy, shard)
 
 
 class ReadAhead:
-    """Prefetches one batch to the GPUs. TensorFlow's own prefetching to devices runs threads that can outlive their iterator.
+    """Prefetches one batch to the GPUs.
+
+    TensorFlow's own prefetching to devices runs threads that can outlive their iterator.
 
     ```
     thread   read 1, copy 1 | read 2, copy 2 | read 3, copy 3
     step                    | 1              | 2
     ```
 
-    For several devices, `read` returns a tuple of their shards. A fingerprint before it stays on the host.
+    For several devices, `read` returns a tuple of their shards. A fingerprint before it stays on
+    the host.
     """
 
-    def __init__(self, read: Callable[[], Any], devices: Sequence[str], *, has_fingerprint: bool) -> None:
+    def __init__(
+        self, read: Callable[[], Any], devices: Sequence[str], *, has_fingerprint: bool
+    ) -> None:
         self._read, self._devices, self._has_fingerprint = read, devices, has_fingerprint
         self._thread = ThreadPoolExecutor(1, "tfdist-read-ahead")
         self.pending: Future[object] | None = None
@@ -208,13 +292,20 @@ class ReadAhead:
         return batch
 
     def settle(self) -> Future[object] | None:
-        """Waits until the thread is idle; returns the batch that it has read and that was not taken yet."""
+        """Waits until the thread is idle.
+
+        Returns the batch that it has read and that was not taken yet.
+        """
         wait([self.pending] if self.pending else [])
         return self.pending
 
     def _batch(self) -> object:
         fingerprint, batch = self._read() if self._has_fingerprint else (None, self._read())
-        copied = _copy_to(batch, self._devices[0]) if len(self._devices) == 1 else tuple(map(_copy_to, batch, self._devices))
+        copied = (
+            _copy_to(batch, self._devices[0])
+            if len(self._devices) == 1
+            else tuple(map(_copy_to, batch, self._devices))
+        )
         return (fingerprint, copied) if self._has_fingerprint else copied
 
 
@@ -225,4 +316,8 @@ def are_gpus(devices: Sequence[str]) -> bool:
 
 def _copy_to(shard: object, device: str) -> object:
     with tf.device(device):
-        return tf.nest.map_structure(lambda t: t if t.dtype in _STAY_ON_HOST else tf.identity(t), shard, expand_composites=True)
+        return tf.nest.map_structure(
+            lambda t: t if t.dtype in _STAY_ON_HOST else tf.identity(t),
+            shard,
+            expand_composites=True,
+        )

@@ -27,7 +27,13 @@ from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
 _POLICY = tf.data.experimental.AutoShardPolicy
-_READERS = ("TFRecordDataset", "TFRecordDatasetV2", "TextLineDataset", "FixedLengthRecordDataset", "FixedLengthRecordDatasetV2")
+_READERS = (
+    "TFRecordDataset",
+    "TFRecordDatasetV2",
+    "TextLineDataset",
+    "FixedLengthRecordDataset",
+    "FixedLengthRecordDatasetV2",
+)
 
 
 class PerRankInput(BatchSource):
@@ -44,14 +50,27 @@ class PerRankInput(BatchSource):
 
     @classmethod
     def by_policy(
-        cls, dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool, readers: Sequence[int] = ()
+        cls,
+        dataset: tf.data.Dataset,
+        group: ProcessGroup,
+        *,
+        shards_files: bool,
+        readers: Sequence[int] = (),
     ) -> PerRankInput:
-        """The source for the policy FILE or OFF: each of the rank's batches is split among its replicas."""
+        """The source for the policy FILE or OFF: each of the rank's batches is split among its
+        replicas.
+        """
         check_per_rank_data(dataset, group, shards_files=shards_files)
-        own, count = _shard_files(dataset, group.world, readers) if shards_files else dataset, group.world.num_local
+        own, count = (
+            _shard_files(dataset, group.world, readers) if shards_files else dataset,
+            group.world.num_local,
+        )
 
         def split(batch: object) -> tf.data.Dataset:
-            shards = [tf.data.Dataset.from_tensors(take_shard(batch, local, count)) for local in range(count)]
+            shards = [
+                tf.data.Dataset.from_tensors(take_shard(batch, local, count))
+                for local in range(count)
+            ]
             return functools.reduce(tf.data.Dataset.concatenate, shards)
 
         return cls(own if count == 1 else own.flat_map(on_element(split, own)), group)
@@ -67,11 +86,15 @@ class PerRankInput(BatchSource):
     def num_batches(self) -> tf.Tensor:
         """The steps of the rank that has most."""
         of_all = self._group.all_gather_stacked(np.array(self.dataset.cardinality(), np.int64))
-        return tf.constant(of_all.min() if of_all.min() < 0 else -(-of_all.max() // self._num_local), tf.int64)
+        return tf.constant(
+            of_all.min() if of_all.min() < 0 else -(-of_all.max() // self._num_local), tf.int64
+        )
 
 
 class PreshardedInput(BatchSource):
-    """A dataset of the elements of `ShardReader`, which already hold the shards of this rank's replicas."""
+    """A dataset of the elements of `ShardReader`, which already hold the shards of this rank's
+    replicas.
+    """
 
     elements: Elements = "fingerprinted shards"
     whole: tf.data.Dataset
@@ -112,58 +135,83 @@ def _unwrapped(element: object) -> Any:
 
 
 def is_per_rank(data: object) -> bool:
-    """Whether any input of a Keras method differs between ranks: by its `AutoShardPolicy`, or as a distributed dataset."""
+    """Whether any input of a Keras method differs between ranks: by its `AutoShardPolicy`, or as a
+    distributed dataset.
+    """
     if not isinstance(data, tf.data.Dataset):
         return getattr(data, "is_per_rank", False)
     with tf.init_scope():  # TensorFlow warns if options are read while tracing
-        return data.options().experimental_distribute.auto_shard_policy in (_POLICY.FILE, _POLICY.OFF)
+        return data.options().experimental_distribute.auto_shard_policy in (
+            _POLICY.FILE,
+            _POLICY.OFF,
+        )
 
 
 def check_per_rank_data(
-    dataset: tf.data.Dataset, group: ProcessGroup, *, shards_files: bool = False, reason: str = "the policy OFF"
+    dataset: tf.data.Dataset,
+    group: ProcessGroup,
+    *,
+    shards_files: bool = False,
+    reason: str = "the policy OFF",
 ) -> None:
-    """Compares the facts of the ranks' datasets: they must list the same files to shard these, and should differ otherwise."""
+    """Compares the facts of the ranks' datasets: they must list the same files to shard these, and
+    should differ otherwise.
+    """
     facts = facts_of(dataset)
     compared = [facts.get("files")] if shards_files else list(facts.values())
-    distinct = len(set(group.all_gather_stacked(np.array(zlib.crc32(json.dumps(compared).encode()))).tolist()))
+    distinct = len(
+        set(group.all_gather_stacked(np.array(zlib.crc32(json.dumps(compared).encode()))).tolist())
+    )
     if shards_files and distinct > 1:
         raise UnsupportedError(
-            "With the policy FILE, all ranks must list the same files in the same order, since each reads some of them: "
-            "sorted(os.listdir(...)), list_files(..., shuffle=False).",
+            "With the policy FILE, all ranks must list the same files in the same order, since "
+            "each reads some of them: sorted(os.listdir(...)), list_files(..., shuffle=False).",
             different_file_lists=distinct,
         )
     if not shards_files and distinct == 1 and not facts["Python"] and group.rank == 0:
         _log.warning(
-            "With %s, each rank trains on its whole dataset, but all ranks seem to have the same samples. Shard the data, for "
-            "example with `.shard(strategy.size, strategy.rank)`.",
+            "With %s, each rank trains on its whole dataset, but all ranks seem to have the same "
+            "samples. Shard the data, for example with `.shard(strategy.size, strategy.rank)`.",
             reason,
         )
 
 
 def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
-    """Reads this rank's share of the files, in batches of its share of the global batch size; given `readers`, only they read."""
+    """Reads this rank's share of the files, in batches of its share of the global batch size; given
+    `readers`, only they read.
+    """
     chain, count = sources(dataset), len(readers) or world.size
-    reads = any(hasattr(each, "_filenames") or any(op.type in _READERS for op in operations(each)) for each in chain)
+    reads = any(
+        hasattr(each, "_filenames") or any(op.type in _READERS for op in operations(each))
+        for each in chain
+    )
     # The source of the pipeline is the list of file names.
-    files = int(chain[-1].cardinality()) if reads and chain[-1].element_spec == tf.TensorSpec([], tf.string) else None
+    files = (
+        int(chain[-1].cardinality())
+        if reads and chain[-1].element_spec == tf.TensorSpec([], tf.string)
+        else None
+    )
     if files is None or files < count:
         raise UnsupportedError(
-            "The policy FILE needs at least one file per rank, read by TFRecordDataset, TextLineDataset or "
-            "FixedLengthRecordDataset. With AUTO, each rank decodes only its own samples.",
+            "The policy FILE needs at least one file per rank, read by TFRecordDataset, "
+            "TextLineDataset or FixedLengthRecordDataset. With AUTO, each rank decodes only its "
+            "own samples.",
             files=files,
             ranks=count,
         )
     batches = next((each for each in chain if hasattr(each, "_batch_size")), None)
     if bool(getattr(batches, "_drop_remainder", False)):
         raise UnsupportedError(
-            "With the policy FILE, each rank would drop up to a global batch. Remove `drop_remainder` from `batch`: ranks may "
-            "have different numbers of samples.",
+            "With the policy FILE, each rank would drop up to a global batch. Remove "
+            "`drop_remainder` from `batch`: ranks may have different numbers of samples.",
             drop_remainder=True,
         )
     if readers and world.rank not in readers:
         return dataset.take(0)
     index = readers.index(world.rank) if readers else world.rank
     shards = ([index], count) if readers else (world.parts, world.num_replicas)
-    own = distribute._AutoShardDataset(with_own_caches(dataset, f".shard{index}of{count}"), count, index)
+    own = distribute._AutoShardDataset(
+        with_own_caches(dataset, f".shard{index}of{count}"), count, index
+    )
     size = static_batch_size(dataset)
     return own if size is None else own.rebatch(max(local_batch_size(size, *shards), 1))

@@ -18,19 +18,25 @@ no_autograph = tf.autograph.experimental.do_not_convert
 
 
 def reapply(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Selects or reorders elements as a user's transformation does. Prefetching and options are applied at the end instead."""
+    """Selects or reorders elements as a user's transformation does.
+
+    Prefetching and options are applied at the end instead.
+    """
     return dataset if node.kind in _SKIPPED else _REAPPLY[node.kind](node.dataset, dataset)
 
 
 def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Shares the seed generator of the user's shuffle, so that a pass over either one reshuffles both."""
+    """Shares the seed generator of the user's shuffle, so that a pass over either one reshuffles
+    both.
+    """
     original = original_of(given)
     seed_generator = resource_of(original)
     if seed_generator is None:
         seed_generator = tf.raw_ops.DummySeedGenerator()
         _log.warning(
-            "This dataset is too large, or cannot be serialized, so your own loops over it and Keras's methods reshuffle it "
-            "independently: its order in an epoch may differ from that of one process."
+            "This dataset is too large, or cannot be serialized, so your own loops over it and "
+            "Keras's methods reshuffle it independently: its order in an epoch may differ from "
+            "that of one process."
         )
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
@@ -47,10 +53,14 @@ def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Datase
 
 
 def _repeat(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """TensorFlow fuses a shuffle with an adjacent repeat, which changes later epochs' order: those written apart stay apart."""
+    """TensorFlow fuses a shuffle with an adjacent repeat, which changes later epochs' order: those
+    written apart stay apart.
+    """
     (upstream,) = given._inputs()
     is_adjacent = "Shuffle" in type(original_of(upstream)).__name__
-    return (dataset if is_adjacent else dataset.with_options(tf.data.Options())).repeat(given._count)
+    return (dataset if is_adjacent else dataset.with_options(tf.data.Options())).repeat(
+        given._count
+    )
 
 
 _SKIPPED = ("assert_cardinality", "options", "prefetch", "unbatch")
@@ -77,9 +87,19 @@ class Batching:
         """How it pads a batch to its longest sample."""
         if self._kind != "padded_batch":
             return ()
-        shapes, values = nest.flatten(self._given._padded_shapes), nest.flatten(self._given._padding_values)
-        axes = [tuple(axis + 1 for axis, size in enumerate(shape.numpy()) if size < 0) for shape in shapes]
-        return tuple((value.numpy().item(), each) for value, each in zip(values, axes, strict=True)) if any(axes) else ()
+        shapes, values = (
+            nest.flatten(self._given._padded_shapes),
+            nest.flatten(self._given._padding_values),
+        )
+        axes = [
+            tuple(axis + 1 for axis, size in enumerate(shape.numpy()) if size < 0)
+            for shape in shapes
+        ]
+        return (
+            tuple((value.numpy().item(), each) for value, each in zip(values, axes, strict=True))
+            if any(axes)
+            else ()
+        )
 
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
         """Batches samples that are not mapped yet, and all have one shape."""
@@ -87,35 +107,54 @@ class Batching:
             return self._given.tfdist_ramp.batch(samples)
         return samples.batch(self.size, self.drops_remainder)
 
-    def local_batches(self, samples: tf.data.Dataset, local_size: Callable[[tf.Tensor], tf.Tensor]) -> tf.data.Dataset:
-        """Batches pairs of a mapped sample and its tag, whose first number is the size of its global batch."""
+    def local_batches(
+        self, samples: tf.data.Dataset, local_size: Callable[[tf.Tensor], tf.Tensor]
+    ) -> tf.data.Dataset:
+        """Batches pairs of a mapped sample and its tag, whose first number is the size of its
+        global batch.
+        """
         if self._kind == "rampable":
             return samples.group_by_window(
                 key_func=lambda sample, tag: local_size(tag[0]),
                 reduce_func=lambda size, window: window.batch(size),
                 window_size_func=lambda size: size,
             )
-        return self.tagged_batches(samples, local_size(self.size), drops_remainder=self.drops_remainder)
+        return self.tagged_batches(
+            samples, local_size(self.size), drops_remainder=self.drops_remainder
+        )
 
-    def tagged_batches(self, samples: tf.data.Dataset, size: int | tf.Tensor, *, drops_remainder: bool = False) -> tf.data.Dataset:
+    def tagged_batches(
+        self, samples: tf.data.Dataset, size: int | tf.Tensor, *, drops_remainder: bool = False
+    ) -> tf.data.Dataset:
         """Batches such pairs by one size."""
         if self._kind == "padded_batch":
-            shapes, values = (self._given._padded_shapes, [2]), (self._given._padding_values, tf.constant(0, tf.int64))
+            shapes, values = (
+                (self._given._padded_shapes, [2]),
+                (self._given._padding_values, tf.constant(0, tf.int64)),
+            )
             return samples.padded_batch(size, shapes, values, drops_remainder)
         batch = samples.ragged_batch if self._kind == "ragged_batch" else samples.batch
         return batch(size, drops_remainder)
 
 
-def remap(maps: list[Node], function: Callable[..., object], dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Maps a function in place of some of the user's: in order, and with the highest parallelism among them."""
+def remap(
+    maps: list[Node], function: Callable[..., object], dataset: tf.data.Dataset
+) -> tf.data.Dataset:
+    """Maps a function in place of some of the user's: in order, and with the highest parallelism
+    among them.
+    """
     numbers = [getattr(node.dataset, "_num_parallel_calls", None) for node in maps]
     given = [int(number) for number in numbers if number is not None]
     if not given:
         return dataset.map(function)
-    return dataset.map(function, tf.data.AUTOTUNE if tf.data.AUTOTUNE in given else max(given), deterministic=True)
+    return dataset.map(
+        function, tf.data.AUTOTUNE if tf.data.AUTOTUNE in given else max(given), deterministic=True
+    )
 
 
-def on_element(function: Callable[[object], object], dataset: tf.data.Dataset) -> Callable[..., object]:
+def on_element(
+    function: Callable[[object], object], dataset: tf.data.Dataset
+) -> Callable[..., object]:
     """Adapts a function of one element to `map`, which unpacks tuples."""
     # A tuple of one must stay a tuple (`predict` of a model with two inputs).
     is_tuple = type(dataset.element_spec) is tuple

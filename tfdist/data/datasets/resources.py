@@ -1,7 +1,9 @@
-"""The resources in which tf.data keeps state between passes: the seed generator of a shuffle, and the contents of a cache.
+"""The resources in which tf.data keeps state between passes: the seed generator of a shuffle, and
+the contents of a cache.
 
-A rebuilt pipeline must never hold a second copy of state that could diverge from the script's. It uses the resource of the user's
-transformation where it can. Where it cannot, and passes may differ, it reads the user's transformation itself.
+A rebuilt pipeline must never hold a second copy of state that could diverge from the script's. It
+uses the resource of the user's transformation where it can. Where it cannot, and passes may differ,
+it reads the user's transformation itself.
 """
 
 import tensorflow as tf
@@ -18,13 +20,17 @@ def original_of(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
     """The graph that creates a dataset, including its source arrays."""
-    return graph_pb2.GraphDef.FromString(dataset._as_serialized_graph(external_state_policy=_IGNORE).numpy())
+    return graph_pb2.GraphDef.FromString(
+        dataset._as_serialized_graph(external_state_policy=_IGNORE).numpy()
+    )
 
 
 def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
-    """The handle of the resource of a `shuffle` or an in-memory `cache`; None if the dataset cannot be serialized.
+    """The handle of the resource of a `shuffle` or an in-memory `cache`; None if the dataset cannot
+    be serialized.
 
-    The kernel creates the resource, and reveals its name only in the dataset's graph. The handle is valid while the dataset lives.
+    The kernel creates the resource, and reveals its name only in the dataset's graph. The handle is
+    valid while the dataset lives.
     """
     original = original_of(dataset)
     if not tf.executing_eagerly():

@@ -18,22 +18,29 @@ from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
-"""Takes a user's cache and its rebuilt input; returns the replacement, or None if there can be none."""
+"""Takes a user's cache and its rebuilt input.
+
+Returns the replacement, or None if there can be none.
+"""
 
 
 def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
-    """A dataset that yields the same order on all ranks, and writes no file that another rank writes.
+    """A dataset that yields the same order on all ranks, and writes no file that another rank
+    writes.
 
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
     cache("file")           cache("file.rank1"), unless the file is complete
     ```
 
-    The dataset is returned as it is if it needs no rewrite, or if a later transformation cannot be reapplied; then the comparison
-    of fingerprints shows whether it mattered.
+    The dataset is returned as it is if it needs no rewrite, or if a later transformation cannot be
+    reapplied; then the comparison of fingerprints shows whether it mattered.
     """
     if any(map(is_unordered, sources(dataset))) and rank == 0:
-        _log.info("The data is read in order despite deterministic=False: all ranks must read the same samples.")
+        _log.info(
+            "The data is read in order despite deterministic=False: all ranks must read the same "
+            "samples."
+        )
     for cache in filter(_is_cache, sources(dataset)):
         file = _file_of(cache)
         if file and not _has_rank_file(cache) and not tf.io.gfile.exists(f"{file}.index"):
@@ -41,7 +48,10 @@ def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
     return _rewritten(dataset)
 
 
-@patch("What a cache holds depends on who fills it, so the script must read it as `fit` does: in order, and from this rank's file.")
+@patch(
+    "What a cache holds depends on who fills it, so the script must read it as `fit` does: in "
+    "order, and from this rank's file."
+)
 def redirect_cached_reads(patch: Patch) -> None:
     """Makes the script's own loops over a cached dataset read the rewritten one."""
     count_iterators()
@@ -51,13 +61,17 @@ def redirect_cached_reads(patch: Patch) -> None:
     def create_rewritten(self: tf.data.Dataset) -> tf.data.Iterator:
         caches = list(filter(_is_cache, sources(self))) if tf.executing_eagerly() else []
         dataset = self
-        if any(any(map(_needs_rewrite, sources(cache))) and not is_repeatable(cache) for cache in caches):
+        if any(
+            any(map(_needs_rewrite, sources(cache))) and not is_repeatable(cache)
+            for cache in caches
+        ):
             try:
                 dataset = _rewritten(dataset)
             except UnsupportedError as error:
                 _log.warning(
-                    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its order and random values may "
-                    "differ from those of `fit` and `predict`. Use `cache()` in memory.",
+                    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its "
+                    "order and random values may differ from those of `fit` and `predict`. Use "
+                    "`cache()` in memory.",
                     error.received["transformation"],
                 )
         if caches and dataset.options().deterministic is False:
@@ -68,10 +82,13 @@ def redirect_cached_reads(patch: Patch) -> None:
 
 
 def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
-    """A pipeline with separate caches, for sharding by file, which would fill the user's with one shard or read all from them."""
+    """A pipeline with separate caches, for sharding by file, which would fill the user's with one
+    shard or read all from them.
+    """
 
     def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
-        replacements = vars(cache).setdefault("tfdist_shard_caches", {})  # the next `fit` finds them filled
+        # The next `fit` finds them filled.
+        replacements = vars(cache).setdefault("tfdist_shard_caches", {})
         if suffix not in replacements:
             file = _file_of(cache)
             replacements[suffix] = upstream.cache(file + suffix if file else "")
@@ -81,8 +98,9 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
     if not isinstance(rebuilt, Node):
         return rebuilt
     _log.warning(
-        "With the policy FILE, a `cache` before `%s` holds only this rank's files, and if it is already filled, every rank trains "
-        "on all of them. Do not iterate this dataset yourself, or cache after that transformation.",
+        "With the policy FILE, a `cache` before `%s` holds only this rank's files, and if it is "
+        "already filled, every rank trains on all of them. Do not iterate this dataset yourself, "
+        "or cache after that transformation.",
         rebuilt.kind,
     )
     return dataset
@@ -98,8 +116,8 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
     rebuilt = versions[files]
     if isinstance(rebuilt, Node):
         raise UnsupportedError(
-            "Each rank needs its own cache file, which cannot be arranged before this transformation: use `cache()` in memory, "
-            "or cache after it.",
+            "Each rank needs its own cache file, which cannot be arranged before this "
+            "transformation: use `cache()` in memory, or cache after it.",
             cache=files[0] if files else "",
             transformation=rebuilt.kind,
         )
@@ -136,13 +154,21 @@ class _SharedCacheDataset(dataset_ops.UnaryUnchangedStructureDataset):
     def __init__(self, upstream: tf.data.Dataset, cache: tf.data.Dataset) -> None:
         self._owner = cache  # its resource is deleted with it
         variant = tf.raw_ops.CacheDatasetV2(
-            input_dataset=upstream._variant_tensor, filename="", cache=resource_of(cache), **upstream._flat_structure
+            input_dataset=upstream._variant_tensor,
+            filename="",
+            cache=resource_of(cache),
+            **upstream._flat_structure,
         )
         super().__init__(upstream, variant)
 
 
-def _rebuild(node: Node, must_change: Callable[[tf.data.Dataset], bool], recache: _Recache) -> tf.data.Dataset | Node:
-    """Rebuilds what must change, and all after it. Returns a transformation instead if it keeps a cache from changing."""
+def _rebuild(
+    node: Node, must_change: Callable[[tf.data.Dataset], bool], recache: _Recache
+) -> tf.data.Dataset | Node:
+    """Rebuilds what must change, and all after it.
+
+    Returns a transformation instead if it keeps a cache from changing.
+    """
     changing = list(filter(must_change, sources(node.dataset)))
     if not changing:
         return node.dataset
@@ -150,7 +176,9 @@ def _rebuild(node: Node, must_change: Callable[[tf.data.Dataset], bool], recache
     for upstream in inputs:
         if isinstance(upstream, Node):
             return upstream
-    if not must_change(node.dataset) and all(new is old.dataset for new, old in zip(inputs, node.inputs, strict=True)):
+    if not must_change(node.dataset) and all(
+        new is old.dataset for new, old in zip(inputs, node.inputs, strict=True)
+    ):
         return node.dataset
     rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else _apply(node, inputs)
     if rebuilt is not None:
@@ -167,7 +195,9 @@ def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
             return remap([node], call, upstream)
         case "parallel_interleave":
             lengths = original._cycle_length, original._block_length
-            return upstream.interleave(call, *lengths, original._num_parallel_calls, deterministic=True)
+            return upstream.interleave(
+                call, *lengths, original._num_parallel_calls, deterministic=True
+            )
         case "options":
             return upstream.with_options(original.options())
         case "prefetch":

@@ -11,16 +11,31 @@ from tensorflow.python.data.util import nest, structure
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN
-from tfdist.data.batches import count_samples, divides_evenly, local_batch_size, shard_bounds, slice_batch, take_shard
+from tfdist.data.batches import (
+    count_samples,
+    divides_evenly,
+    local_batch_size,
+    shard_bounds,
+    slice_batch,
+    take_shard,
+)
 from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
 from tfdist.data.datasets.rebuild import Batching, no_autograph, reapply, remap
 from tfdist.data.diagnosis import NUMBER_BITS
-from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, fingerprint_of_sample, joined, with_evenness
+from tfdist.data.fingerprint import (
+    accumulate,
+    Coverage,
+    fingerprint_of,
+    fingerprint_of_sample,
+    joined,
+    with_evenness,
+)
 from tfdist.data.sharding_plan import BATCHES, Node, ShardingPlan
 
 _Built = TypeVar("_Built")
-_Element = tuple[tf.Tensor, tuple[object, ...]]  # the fingerprint of a global batch, and the shard of each local replica
+# The fingerprint of a global batch, and the shard of each local replica.
+_Element = tuple[tf.Tensor, tuple[object, ...]]
 
 
 def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
@@ -49,51 +64,86 @@ class ShardedMap:
     def build(self, origin: int, plan: ShardingPlan) -> tf.data.Dataset:
         """A dataset of "fingerprinted shards", whose running fingerprint starts from `origin`."""
         is_global = plan.scope == "global"
-        dataset = fast_map(plan.node.dataset, self._take, "take whole", self) if is_global else self._elements(plan)
+        dataset = (
+            fast_map(plan.node.dataset, self._take, "take whole", self)
+            if is_global
+            else self._elements(plan)
+        )
         initial = tf.constant(origin << NUMBER_BITS, tf.int64)
-        return fast_scan(dataset, initial, lambda before, pair: accumulate(before, pair[0], pair[1], self.check), "build", self)
+        return fast_scan(
+            dataset,
+            initial,
+            lambda before, pair: accumulate(before, pair[0], pair[1], self.check),
+            "build",
+            self,
+        )
 
     @cached_on_dataset
     def _elements(self, plan: ShardingPlan) -> tf.data.Dataset:
         """A dataset of `_Element`."""
         node = plan.node
         if plan.scope == "global":
-            return fast_map(node.dataset, lambda batch: self._take(batch, may_be_scalar=True), "take", self)
+            return fast_map(
+                node.dataset, lambda batch: self._take(batch, may_be_scalar=True), "take", self
+            )
         if node.kind in BATCHES:
             return self._map_local_samples(Batching(node), unmapped(plan.inputs[0]))
         inputs = [self._elements(each) for each in plan.inputs]
         if node.kind == "zip":
-            return fast_map(tf.data.Dataset.zip(tuple(inputs)), lambda elements: _zip(node.dataset, elements))
+            return fast_map(
+                tf.data.Dataset.zip(tuple(inputs)), lambda elements: _zip(node.dataset, elements)
+            )
         if node.kind == "map":
             mapped = retraced_for_shards(node.dataset)
-            call = no_autograph(lambda fingerprint, shards: (fingerprint, tuple(call_mapped(mapped, each) for each in shards)))
+            call = no_autograph(
+                lambda fingerprint, shards: (
+                    fingerprint,
+                    tuple(call_mapped(mapped, each) for each in shards),
+                )
+            )
             return remap([node], call, inputs[0])
         return reapply(node, inputs[0])
 
     def _take(self, batch: tf.Tensor, *, may_be_scalar: bool = False) -> _Element:
         """`may_be_scalar`: one number for a whole batch goes to every replica."""
         is_scalar = may_be_scalar and isinstance(batch, tf.Tensor) and batch.shape.rank == 0
-        shards = tuple(batch if is_scalar else take_shard(batch, each, self.world.num_replicas) for each in self.world.parts)
+        shards = tuple(
+            batch if is_scalar else take_shard(batch, each, self.world.num_replicas)
+            for each in self.world.parts
+        )
         return self._fingerprint(batch), shards
 
     def _fingerprint(self, batch: object) -> tf.Tensor:
         if self.check == "off":
             return tf.constant(0, tf.int64)
-        return with_evenness(fingerprint_of(batch, self.coverage), divides_evenly(batch, self.world.num_replicas))
+        return with_evenness(
+            fingerprint_of(batch, self.coverage), divides_evenly(batch, self.world.num_replicas)
+        )
 
     def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:
-        """Selects this rank's samples of each global batch, maps them, and batches them into shards again.
+        """Selects this rank's samples of each global batch, maps them, and batches them into shards
+        again.
 
-        Each sample carries a tag: the size of its global batch, since the last may be short, and that batch's fingerprint.
+        Each sample carries a tag: the size of its global batch, since the last may be short, and
+        that batch's fingerprint.
         """
         world = self.world
         static_size = batching.size if batching.drops_remainder else None
 
         def select(batch: object) -> tuple[object, tf.Tensor]:
             count = count_samples(batch)
-            chosen = tf.concat([tf.range(*shard_bounds(count, replica, world.num_replicas)) for replica in world.parts], 0)
-            # If the batch has no sample for this rank, one is mapped and dropped later: else there would be no element.
-            chosen = tf.concat([chosen, tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)], 0)
+            chosen = tf.concat(
+                [
+                    tf.range(*shard_bounds(count, replica, world.num_replicas))
+                    for replica in world.parts
+                ],
+                0,
+            )
+            # If the batch has no sample for this rank, one is mapped and dropped later: else there
+            # would be no element.
+            chosen = tf.concat(
+                [chosen, tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)], 0
+            )
             tags = tf.tile(tf.stack([count, self._fingerprint(batch)])[None], [tf.size(chosen), 1])
             return tf.nest.map_structure(lambda tensor: tf.gather(tensor, chosen), batch), tags
 
@@ -112,14 +162,20 @@ class ShardedMap:
             return tags[0, 1], tuple(shards)
 
         local = fast_map(batching.global_batches(samples.dataset), select, "select", self).unbatch()
-        mapped = remap(samples.maps, no_autograph(lambda sample, tag: (samples.apply(sample), tag)), local)
-        return fast_map(batching.local_batches(mapped, local_size), split, "split", static_size, world)
+        mapped = remap(
+            samples.maps, no_autograph(lambda sample, tag: (samples.apply(sample), tag)), local
+        )
+        return fast_map(
+            batching.local_batches(mapped, local_size), split, "split", static_size, world
+        )
 
 
 def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     fingerprints, shards = zip(*elements, strict=True)
     fingerprint = with_evenness(joined(list(fingerprints)), tf.reduce_min(fingerprints) >= EVEN)
-    return fingerprint, tuple(nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True))
+    return fingerprint, tuple(
+        nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True)
+    )
 
 
 class Unmapped(NamedTuple):
@@ -141,28 +197,43 @@ def unmapped(plan: ShardingPlan) -> Unmapped:
     if node.kind == "zip":
 
         def apply(sample: tuple[object, ...]) -> object:
-            return nest.pack_sequence_as(node.dataset._datasets, [i.apply(s) for i, s in zip(inputs, sample, strict=True)])
+            return nest.pack_sequence_as(
+                node.dataset._datasets, [i.apply(s) for i, s in zip(inputs, sample, strict=True)]
+            )
 
-        return Unmapped(tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps)
+        return Unmapped(
+            tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps
+        )
     (upstream,) = inputs
     if node.kind == "map":
-        return Unmapped(upstream.dataset, lambda sample: call_mapped(node.dataset, upstream.apply(sample)), [*maps, node])
+        return Unmapped(
+            upstream.dataset,
+            lambda sample: call_mapped(node.dataset, upstream.apply(sample)),
+            [*maps, node],
+        )
     if node.kind == "cache":
-        # The plan keeps a cache local only if all passes are equal, so this one cannot differ from the user's.
+        # The plan keeps a cache local only if all passes are equal, so this one cannot differ from
+        # the user's.
         return Unmapped(upstream.dataset.cache(), _memoized(upstream.apply, node.dataset), maps)
     return Unmapped(reapply(node, upstream.dataset), upstream.apply, maps)
 
 
-def _memoized(function: Callable[[object], object], cache: tf.data.Dataset) -> Callable[[object], object]:
-    """Replaces the user's `cache` by a table of the function's results, which lives as long as that dataset.
+def _memoized(
+    function: Callable[[object], object], cache: tf.data.Dataset
+) -> Callable[[object], object]:
+    """Replaces the user's `cache` by a table of the function's results, which lives as long as that
+    dataset.
 
-    A sample may belong to another rank in the next epoch, so a rank's table grows until it has seen all samples.
+    A sample may belong to another rank in the next epoch, so a rank's table grows until it has seen
+    all samples.
     """
     spec = cache.element_spec
     dtypes = [each.dtype for each in structure.get_flat_tensor_specs(spec)]
     if not hasattr(cache, "tfdist_table"):
         with tf.init_scope(), tf.device("CPU:0"):
-            cache.tfdist_table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.string, [""] * len(dtypes))
+            cache.tfdist_table = tf.lookup.experimental.MutableHashTable(
+                tf.int64, tf.string, [""] * len(dtypes)
+            )
     table = cache.tfdist_table
 
     def call_once(sample: object) -> object:
@@ -170,7 +241,12 @@ def _memoized(function: Callable[[object], object], cache: tf.data.Dataset) -> C
         known = table.lookup(key)
 
         def call() -> tf.Tensor:
-            texts = tf.stack([tf.io.serialize_tensor(tensor) for tensor in structure.to_tensor_list(spec, function(sample))])
+            texts = tf.stack(
+                [
+                    tf.io.serialize_tensor(tensor)
+                    for tensor in structure.to_tensor_list(spec, function(sample))
+                ]
+            )
             with tf.control_dependencies([table.insert(key, texts)]):
                 return tf.identity(texts)
 

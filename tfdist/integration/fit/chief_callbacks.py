@@ -18,7 +18,8 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.saving import gathered_optimizer_state, is_remote
 from tfdist.step.components import Recovery
 
-LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}  # the attribute with the path
+# The attribute with the path.
+LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}
 
 
 def hash_paths(paths: Sequence[str]) -> int:
@@ -46,17 +47,33 @@ class ChiefCallbacks:
         self._logs: list[int] = []
         self._standby_loggers: list[tuple[int, _StandbyCallback]] = []
 
-    def assign(self, callbacks: list[keras.callbacks.Callback], call: Call) -> list[keras.callbacks.Callback]:
-        """This rank's callbacks; in an elastic job rank 0 has the backup and the progress bar, and the others stand by."""
+    def assign(
+        self, callbacks: list[keras.callbacks.Callback], call: Call
+    ) -> list[keras.callbacks.Callback]:
+        """This rank's callbacks; in an elastic job rank 0 has the backup and the progress bar, and
+        the others stand by.
+        """
         if not self._recovery.is_elastic:
             return callbacks
         if self._group.rank:
-            callbacks = [self._standby(each) if type(each) is keras.callbacks.BackupAndRestore else each for each in callbacks]
-            callbacks += [self._standby(keras.callbacks.ProgbarLogger(), verbose=1)] if call.is_silenced else []
+            callbacks = [
+                self._standby(each) if type(each) is keras.callbacks.BackupAndRestore else each
+                for each in callbacks
+            ]
+            callbacks += (
+                [self._standby(keras.callbacks.ProgbarLogger(), verbose=1)]
+                if call.is_silenced
+                else []
+            )
         return self._recovery.wrap_callbacks(callbacks, self._take_over)
 
-    def assign_loggers(self, callbacks: list[keras.callbacks.Callback], most: int) -> list[keras.callbacks.Callback]:
-        """Leaves each log to the lowest rank that has its path. All ranks must call it; `most` is the most loggers that one has."""
+    def assign_loggers(
+        self, callbacks: list[keras.callbacks.Callback], most: int
+    ) -> list[keras.callbacks.Callback]:
+        """Leaves each log to the lowest rank that has its path.
+
+        All ranks must call it; `most` is the most loggers that one has.
+        """
         self._logs = [_hash_log(each) for each in callbacks if type(each) in LOGGERS]
         taken = self._logs_of_lower_ranks(self._group.all_gather_stacked, self._group.rank, most)
         if self._recovery.is_joining:
@@ -70,15 +87,21 @@ class ChiefCallbacks:
                 self._standby_loggers.append((_hash_log(each), assigned[-1]))
         return assigned
 
-    def _logs_of_lower_ranks(self, all_gather: Callable[[np.ndarray], np.ndarray], rank: int, most: int) -> set[int]:
+    def _logs_of_lower_ranks(
+        self, all_gather: Callable[[np.ndarray], np.ndarray], rank: int, most: int
+    ) -> set[int]:
         if not most:
             return set()
         padded = np.array(self._logs + [-1] * (most - len(self._logs)), np.int64)
         return set(all_gather(padded).reshape(-1, most)[:rank].ravel().tolist())
 
     def standby_saver(self, model: keras.Model, path: object) -> StandbySaver:
-        """A stand-in for a model that another rank saves to a path, now or after a reconfiguration."""
-        self._standbys.append(saver := StandbySaver(model, lambda: self._is_writer(path), self._num_committed))
+        """A stand-in for a model that another rank saves to a path, now or after a
+        reconfiguration.
+        """
+        self._standbys.append(
+            saver := StandbySaver(model, lambda: self._is_writer(path), self._num_committed)
+        )
         return saver
 
     def _is_writer(self, path: object) -> bool:
@@ -94,12 +117,16 @@ class ChiefCallbacks:
         hosts, rank = self._group.active_world.topology.hosts, self._group.rank
         lower = [hosts[other] for other in range(rank) if numbers[other] == numbers[rank]]
         self._is_written_in_job, self._is_written_on_host = bool(lower), hosts[rank] in lower
-        self.shares_checkpoints = any(number >= 0 and number in numbers[:other] for other, number in enumerate(numbers))
+        self.shares_checkpoints = any(
+            number >= 0 and number in numbers[:other] for other, number in enumerate(numbers)
+        )
 
     def _take_over(self, control: ControlPlane) -> None:
         table = control.all_gather_array(np.array([[self.checkpoints, len(self._logs)]]))
         self.compare_checkpoints(table[:, 0].tolist())
-        taken = self._logs_of_lower_ranks(control.all_gather_array, control.rank, int(table[:, 1].max()))
+        taken = self._logs_of_lower_ranks(
+            control.all_gather_array, control.rank, int(table[:, 1].max())
+        )
         for log, logger in self._standby_loggers:
             logger.take_over(is_first=log not in taken)
         for standby in self._standbys:
@@ -114,12 +141,16 @@ class ChiefCallbacks:
 
 
 class _StandbyCallback(keras.callbacks.Callback):
-    """Holds a Keras callback inactive until this rank becomes the chief, then continues where the lost rank stopped.
+    """Holds a Keras callback inactive until this rank becomes the chief, then continues where the
+    lost rank stopped.
 
-    `num_committed` counts the operations that all ranks have finished; `params` are added to those that `fit` sets.
+    `num_committed` counts the operations that all ranks have finished; `params` are added to those
+    that `fit` sets.
     """
 
-    def __init__(self, callback: keras.callbacks.Callback, num_committed: Callable[[], int], **params: object) -> None:
+    def __init__(
+        self, callback: keras.callbacks.Callback, num_committed: Callable[[], int], **params: object
+    ) -> None:
         super().__init__()
         self._callback, self._num_committed, self._extra_params = callback, num_committed, params
         self._is_active = False
@@ -147,7 +178,8 @@ class _StandbyCallback(keras.callbacks.Callback):
         callback.set_model(self.model)
         if isinstance(callback, keras.callbacks.CSVLogger):
             callback.append = True
-        if not isinstance(callback, keras.callbacks.BackupAndRestore):  # which would restore the backup
+        # Which would restore the backup.
+        if not isinstance(callback, keras.callbacks.BackupAndRestore):
             callback.on_train_begin()
         committed, args, kwargs = self._last_epoch_end
         if committed == self._num_committed() and not _has_written(callback, args[0]):
@@ -170,9 +202,13 @@ for _hook in dir(keras.callbacks.Callback):
 
 
 class StandbySaver:
-    """Stands in for the model of a ModelCheckpoint, and saves it only while `is_writer` returns True."""
+    """Stands in for the model of a ModelCheckpoint, and saves it only while `is_writer` returns
+    True.
+    """
 
-    def __init__(self, model: keras.Model, is_writer: Callable[[], bool], num_committed: Callable[[], int]) -> None:
+    def __init__(
+        self, model: keras.Model, is_writer: Callable[[], bool], num_committed: Callable[[], int]
+    ) -> None:
         self._model, self._is_writer, self._num_committed = model, is_writer, num_committed
         self._skipped: tuple[int, Callable[[], None]] | None = None
 

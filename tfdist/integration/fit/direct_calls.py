@@ -19,14 +19,18 @@ _MAX_SIGNATURES = 64
 class DirectCalls:
     """Remembers the trace that a `tf.function` chose for each signature of a batch.
 
-    The dispatch hashes the type of every variable that the step uses: a millisecond for 200 variables, in which the device idles.
+    The dispatch hashes the type of every variable that the step uses: a millisecond for 200
+    variables, in which the device idles.
 
     Args:
         traced: The `tf.function`.
-        call: Calls it, for the first batch of a signature and for any that is not made of dense tensors.
+        call: Calls it, for the first batch of a signature and for any that is not made of dense
+            tensors.
     """
 
-    def __init__(self, traced: tf.types.experimental.PolymorphicFunction, call: StepFunction) -> None:
+    def __init__(
+        self, traced: tf.types.experimental.PolymorphicFunction, call: StepFunction
+    ) -> None:
         self._traced, self._call = traced, call
         self._traces: dict[Hashable, tf.types.experimental.ConcreteFunction | None] = {}
 
@@ -38,15 +42,23 @@ class DirectCalls:
         if trace is not None:
             return trace._call_flat(tensors, trace.captured_inputs)
         result = self._call(batch)
-        if signature is not None and signature not in self._traces and len(self._traces) < _MAX_SIGNATURES:
+        if (
+            signature is not None
+            and signature not in self._traces
+            and len(self._traces) < _MAX_SIGNATURES
+        ):
             trace = self._traced.get_concrete_function(batch)
             inputs = trace.function_type.unpack_inputs(trace.function_type.bind(batch))
-            self._traces[signature] = trace if list(map(id, inputs)) == list(map(id, tensors)) else None
+            self._traces[signature] = (
+                trace if list(map(id, inputs)) == list(map(id, tensors)) else None
+            )
         return result
 
 
 def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
-    """The structure, shapes and dtypes of a batch, whose tensors are appended; None if it holds anything but dense tensors."""
+    """The structure, shapes and dtypes of a batch, whose tensors are appended; None if it holds
+    anything but dense tensors.
+    """
     if isinstance(batch, tf.Tensor):
         tensors.append(batch)
         return batch._shape_tuple(), batch.dtype
@@ -65,14 +77,19 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
     return None if None in inner else (type(batch).__qualname__, keys, inner)
 
 
-@patch("`fit` calls its step through the dispatch of `tf.function`, and has no hook for how it is called.")
+@patch(
+    "`fit` calls its step through the dispatch of `tf.function`, and has no hook for how it is "
+    "called."
+)
 def patch_direct_calls(patch: Patch) -> None:
     """Wraps the function of one step where Keras wraps it itself."""
     wrap = getattr(keras.Model, "_autoconvert_optionals", None)
     if wrap is None:  # steps are right without it
         return
 
-    def wrap_directly(self: keras.Model, step: tf.types.experimental.PolymorphicFunction) -> StepFunction:
+    def wrap_directly(
+        self: keras.Model, step: tf.types.experimental.PolymorphicFunction
+    ) -> StepFunction:
         if not is_ours(self.distribute_strategy) or not hasattr(step, "get_concrete_function"):
             return wrap(self, step)
 
@@ -80,6 +97,10 @@ def patch_direct_calls(patch: Patch) -> None:
             again = tf.function(step.python_function, reduce_retracing=True)
             return DirectCalls(again, wrap(self, again))
 
-        return with_fallback(DirectCalls(step, wrap(self, step)), retraced, runner_of(self.distribute_strategy).context)
+        return with_fallback(
+            DirectCalls(step, wrap(self, step)),
+            retraced,
+            runner_of(self.distribute_strategy).context,
+        )
 
     patch.set(keras.Model, "_autoconvert_optionals", wrap_directly)

@@ -27,28 +27,39 @@ def _has_other_ranks(strategy: tf.distribute.Strategy) -> bool:
     return is_ours(strategy) and group_of(strategy).size > 1
 
 
-def _without_generator_workers(arguments: dict[str, object], strategy: tf.distribute.Strategy) -> dict[str, object]:
+def _without_generator_workers(
+    arguments: dict[str, object], strategy: tf.distribute.Strategy
+) -> dict[str, object]:
     """Workers read a generator ahead, and by a different number of batches on each rank."""
     has_workers = arguments.get("workers", 1) not in (0, 1) or arguments.get("use_multiprocessing")
-    if not (has_workers and _has_other_ranks(strategy) and data_adapter.GeneratorDataAdapter.can_handle(arguments.get("x"))):
+    if not (
+        has_workers
+        and _has_other_ranks(strategy)
+        and data_adapter.GeneratorDataAdapter.can_handle(arguments.get("x"))
+    ):
         return arguments
     if group_of(strategy).rank == 0:
         _log.warning(
-            "A generator is read without `workers`, so that all ranks get the same batches. Use a Sequence to load in parallel."
+            "A generator is read without `workers`, so that all ranks get the same batches. Use "
+            "a Sequence to load in parallel."
         )
     return arguments | {"workers": 1, "use_multiprocessing": False}
 
 
 class Epochs(StepHooks, data_adapter.DataHandler):
-    """Keras's data handler, which also reports its training position and resumes from one, like that of Keras 3."""
+    """Keras's data handler, which also reports its training position and resumes from one, like
+    that of Keras 3.
+    """
 
     _dataset: tf.data.Dataset
-    _is_open = False  # whether the iterator that Keras creates before the first epoch exists already
+    # Whether the iterator that Keras creates before the first epoch exists already.
+    _is_open = False
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         given = with_local_shards(kwargs, tf.distribute.get_strategy())
         if given is not kwargs and not given["model"].built:
-            data_adapter.KerasSequenceAdapter(**kwargs)  # builds the model from one of the user's batches
+            # Builds the model from one of the user's batches.
+            data_adapter.KerasSequenceAdapter(**kwargs)
         super().__init__(*args, **_without_generator_workers(given, tf.distribute.get_strategy()))
         self.iterator: object = None  # of the dataset, from the first epoch on
         if getattr(self._dataset, "is_per_rank", False) and not self._steps_per_epoch:
@@ -57,22 +68,35 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             self.set_steps(steps if steps >= 0 else None)
         record_epoch_iterator(self)
 
-    def _configure_dataset_and_inferred_steps(self, strategy: tf.distribute.Strategy, *args: object) -> None:
-        """Removes Keras's prefetching of a generator, from which ranks would lose different numbers of batches."""
+    def _configure_dataset_and_inferred_steps(
+        self, strategy: tf.distribute.Strategy, *args: object
+    ) -> None:
+        """Removes Keras's prefetching of a generator, from which ranks would lose different numbers
+        of batches.
+        """
         if type(self._adapter) is data_adapter.GeneratorDataAdapter and _has_other_ranks(strategy):
-            while "Prefetch" in type(self._adapter._dataset).__name__:  # it adds two, and applies `class_weight` after them
+            # It adds two, and applies `class_weight` after them.
+            while "Prefetch" in type(self._adapter._dataset).__name__:
                 (self._adapter._dataset,) = self._adapter._dataset._inputs()
         super()._configure_dataset_and_inferred_steps(strategy, *args)
 
     def execution(self) -> tuple[int, bool | None]:
-        steps, first, last = self.inferred_steps, self._current_step, self._current_step + self.step_increment
-        return (min(last + 1, steps) - first, last + 1 >= steps) if steps else (last - first + 1, None)
+        steps, first, last = (
+            self.inferred_steps,
+            self._current_step,
+            self._current_step + self.step_increment,
+        )
+        return (
+            (min(last + 1, steps) - first, last + 1 >= steps) if steps else (last - first + 1, None)
+        )
 
     def set_steps(self, steps: int | None) -> None:
         self._inferred_steps = steps
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
-        """The position before an epoch's first step; its iterator exists if `on_epoch_begin` was called (`has_begun`)."""
+        """The position before an epoch's first step; its iterator exists if `on_epoch_begin` was
+        called (`has_begun`).
+        """
         return TrainingPosition(epoch, 0, self.iterators_made() - has_begun, 0)
 
     def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
@@ -81,7 +105,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     def start_at(self, model: keras.Model, epoch: int, step: int = 0) -> None:
         # Keras asks this object for the initial epoch and step.
         model._training_state = types.SimpleNamespace(
-            _epoch=epoch, maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (epoch, step)
+            _epoch=epoch,
+            maybe_load_initial_counters_from_ckpt=lambda *args, **kwargs: (epoch, step),
         )
 
     def resume_at(self, model: keras.Model, position: TrainingPosition) -> None:
@@ -90,10 +115,13 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             for _ in range(position.epoch - self._initial_epoch):  # users reshuffle in this hook
                 self._adapter.on_epoch_end()
         if not self._adapter.should_recreate_iterator():
-            self._dataset = self._dataset.skip((position.epoch - self._initial_epoch) * self._inferred_steps)
+            self._dataset = self._dataset.skip(
+                (position.epoch - self._initial_epoch) * self._inferred_steps
+            )
             position = position._replace(iterators=0)
         elif position.iterators and not self.iterators_made(1):
-            iter(self._dataset)  # the one that Keras creates before that of the first epoch, and never reads
+            # The one that Keras creates before that of the first epoch, and never reads.
+            iter(self._dataset)
             self.iterator, self._is_open = iter(()), True
         fast_forward(self._dataset, running_fit(), position.epoch, position.iterators)
 
@@ -122,7 +150,9 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
 
 class _SkipOneIterator:
-    """Replaces the dataset of a data handler until that asks for an iterator, and gives it the existing one."""
+    """Replaces the dataset of a data handler until that asks for an iterator, and gives it the
+    existing one.
+    """
 
     def __init__(self, epochs: Epochs) -> None:
         self._epochs, self._dataset = epochs, epochs._dataset
@@ -133,9 +163,11 @@ class _SkipOneIterator:
 
 
 class DatasetAdapter(data_adapter.DatasetAdapter):
-    """Treats a dataset that our strategy has distributed as a plain one: an epoch is one pass over it.
+    """Treats a dataset that our strategy has distributed as a plain one: an epoch is one pass over
+    it.
 
-    Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and never restarts it.
+    Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and
+    never restarts it.
     """
 
     def __init__(self, x: object, *args: object, **kwargs: object) -> None:
@@ -143,21 +175,29 @@ class DatasetAdapter(data_adapter.DatasetAdapter):
         super().__init__(x, *args, **kwargs)
 
     def get_size(self) -> int | None:
-        return self._cardinality if self._cardinality is not None and self._cardinality >= 0 else None
+        return (
+            self._cardinality if self._cardinality is not None and self._cardinality >= 0 else None
+        )
 
     def should_recreate_iterator(self) -> bool:
         if self._cardinality is None:
             return bool(super().should_recreate_iterator())
         return self._user_steps in (None, self.get_size())
 
-    def _validate_args(self, y: object, sample_weights: object, steps: int | None, *args: object) -> None:
+    def _validate_args(
+        self, y: object, sample_weights: object, steps: int | None, *args: object
+    ) -> None:
         may_end = self._cardinality not in (None, int(tf.data.INFINITE_CARDINALITY))
-        super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)  # it only checks that there is a number
+        # It only checks that there is a number.
+        super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)
 
 
 @patch("`fit` has no hook for its data handler, and treats every distributed dataset as endless.")
 def patch_epoch_iterator(patch: Patch) -> None:
     """Installs `Epochs` and `DatasetAdapter`."""
-    adapters = [DatasetAdapter if each is data_adapter.DatasetAdapter else each for each in data_adapter.ALL_ADAPTER_CLS]
+    adapters = [
+        DatasetAdapter if each is data_adapter.DatasetAdapter else each
+        for each in data_adapter.ALL_ADAPTER_CLS
+    ]
     patch.set(data_adapter, "DataHandler", Epochs)
     patch.set(data_adapter, "ALL_ADAPTER_CLS", adapters)

@@ -25,13 +25,19 @@ from tfdist.step.runner import runner_of
 
 
 class Epochs(StepHooks, trainer.TFEpochIterator):
-    """Keras's iterator over the steps of an epoch, which also reports its training position and resumes from one."""
+    """Keras's iterator over the steps of an epoch, which also reports its training position and
+    resumes from one.
+    """
 
-    def __init__(self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object) -> None:
+    def __init__(
+        self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object
+    ) -> None:
         given = with_local_shards(kwargs, distribute_strategy)
         super().__init__(distribute_strategy, **given)
         reread = getattr(given.get("x"), "tfdist_reread", None)
-        self._distributed_dataset: tf.data.Dataset = for_elastic_steps(self._distributed_dataset, distribute_strategy, reread)
+        self._distributed_dataset: tf.data.Dataset = for_elastic_steps(
+            self._distributed_dataset, distribute_strategy, reread
+        )
         self.iterator: object = None  # of the dataset, from the first step on
         self._first = self._last = 0
         self._start: TrainingPosition | None = None
@@ -43,7 +49,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         record_epoch_iterator(self)
 
     def execution(self) -> tuple[int, bool | None]:
-        """The number of steps in the current execution, and whether it is the epoch's last; None if unknown."""
+        """The number of steps in the current execution, and whether it is the epoch's last; None if
+        unknown.
+        """
         # Keras's own count is one too high if the length is unknown.
         steps = self.steps_per_epoch or self.data_adapter.num_batches
         if not steps:
@@ -55,7 +63,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self._num_batches = steps
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
-        """The position before an epoch's first step; `has_begun`: whether `on_epoch_begin` was called."""
+        """The position before an epoch's first step; `has_begun`: whether `on_epoch_begin` was
+        called.
+        """
         if self._reads_across_epochs():
             order = self._order.current if self._steps_seen else ()
             return TrainingPosition(epoch, 0, self.iterators_made() - 1, self._steps_seen, order)
@@ -64,7 +74,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
         """The position before the step that is about to run."""
         read = self._steps_seen - self.steps_per_execution if self._reads_across_epochs() else step
-        return TrainingPosition(epoch, step, self.iterators_made() - 1, read, self._order.current if read else ())
+        return TrainingPosition(
+            epoch, step, self.iterators_made() - 1, read, self._order.current if read else ()
+        )
 
     def start_at(self, model: keras.Model, epoch: int) -> None:
         """Skips epochs without advancing the data."""
@@ -77,7 +89,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         epochs = position.epoch - (running_fit().arguments.get("initial_epoch") or 0)
         if isinstance(self.data_adapter, PyDatasetAdapter):
             self._order.replay = position.order
-            for _ in range(epochs):  # Keras seeds its shuffle with the epoch, and users reshuffle in these hooks
+            # Keras seeds its shuffle with the epoch, and users reshuffle in these hooks.
+            for _ in range(epochs):
                 self.data_adapter.py_dataset.on_epoch_begin()
                 self.data_adapter.py_dataset.on_epoch_end()
                 if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
@@ -102,9 +115,16 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         model.train_function(iter([self._distributed_dataset.first_batch()]))
 
     def _get_iterator(self) -> Iterable[object]:
-        """Keras creates an iterator at the end of an epoch too, and replaces it unread. For arrays that changes no order."""
+        """Keras creates an iterator at the end of an epoch too, and replaces it unread.
+
+        For arrays that changes no order.
+        """
         is_unread, self._is_reading = self._is_reading and self.steps_per_epoch is None, True
-        if is_unread and isinstance(self.data_adapter, ArrayDataAdapter) and isinstance(self._distributed_dataset, RankDataset):
+        if (
+            is_unread
+            and isinstance(self.data_adapter, ArrayDataAdapter)
+            and isinstance(self._distributed_dataset, RankDataset)
+        ):
             self._distributed_dataset.iterators_made += 1  # checkpoints count it
             return ()
         return super()._get_iterator()
@@ -117,11 +137,17 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         for step in self.with_hooks(self._from_position(super()._enumerate_iterator())):
             if call and wrap_steps:  # a callback may have replaced a step function
                 wrap_steps(call.model)
-            if self.steps_per_execution == 1 and hasattr(self.iterator, "read_ahead") and not forbids_reading_ahead(call):
+            if (
+                self.steps_per_execution == 1
+                and hasattr(self.iterator, "read_ahead")
+                and not forbids_reading_ahead(call)
+            ):
                 self.iterator.read_ahead()
             yield step
 
-    def _from_position(self, steps: Iterator[tuple[int, int, object]]) -> Iterator[tuple[int, int, object]]:
+    def _from_position(
+        self, steps: Iterator[tuple[int, int, object]]
+    ) -> Iterator[tuple[int, int, object]]:
         """Skips the steps before the position to resume at."""
         start, self._start = self._start, None
         for step in steps:
@@ -134,11 +160,14 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             yield step
 
     def _interrupted_warning(self) -> None:
-        if self.steps_per_epoch:  # Keras 3.15 also warns at the regular end of data whose length it did not know
+        # Keras 3.15 also warns at the regular end of data whose length it did not know.
+        if self.steps_per_epoch:
             super()._interrupted_warning()
 
     def _reads_across_epochs(self) -> bool:
-        """Whether Keras keeps its iterator when an epoch ends, as it does with `steps_per_epoch`."""
+        """Whether Keras keeps its iterator when an epoch ends, as it does with
+        `steps_per_epoch`.
+        """
         return bool(self.steps_per_epoch) and self._current_iterator is not None
 
     def iterators_made(self) -> int:
@@ -151,11 +180,14 @@ def patch_epoch_iterator(patch: Patch) -> None:
     patch.set(trainer, "TFEpochIterator", Epochs)
     build = keras.Model._maybe_symbolic_build
 
-    def build_by_shapes(self: keras.Model, iterator: trainer.TFEpochIterator = None, data_batch: object = None) -> None:
+    def build_by_shapes(
+        self: keras.Model, iterator: trainer.TFEpochIterator = None, data_batch: object = None
+    ) -> None:
         dataset: tf.data.Dataset = getattr(iterator, "_distributed_dataset", None)
         if not hasattr(dataset, "batch_like"):
             build(self, iterator, data_batch)
-        elif any(getattr(self, "_get_unbuilt_components", lambda: (True,))()):  # Keras 3.15 has no such method
+        # Keras 3.15 has no such method.
+        elif any(getattr(self, "_get_unbuilt_components", lambda: (True,))()):
             # A batch of a generator, or of a PyDataset's workers, cannot be read twice.
             may_read = "TFDataset" in type(iterator.data_adapter).__name__
             has_custom_step = type(self).train_step is not keras.Model.train_step
@@ -164,7 +196,9 @@ def patch_epoch_iterator(patch: Patch) -> None:
                     if has_custom_step:
                         warnings.simplefilter("ignore")
                     build(self, data_batch=dataset.batch_like(may_read=may_read))
-            except Exception:  # its `call` may take other inputs than the training data; its step builds what it calls
+            # Its `call` may take other inputs than the training data; its step builds what it
+            # calls.
+            except Exception:
                 if not has_custom_step and not _is_made_of_built_models(self):
                     raise
 
@@ -172,5 +206,9 @@ def patch_epoch_iterator(patch: Patch) -> None:
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:
-    """Whether only the outer model is unbuilt, which is never called: its `train_step` calls the inner ones."""
-    return all(layer.built for layer in model._flatten_layers(include_self=False)) and bool(model.variables)
+    """Whether only the outer model is unbuilt, which is never called: its `train_step` calls the
+    inner ones.
+    """
+    return all(layer.built for layer in model._flatten_layers(include_self=False)) and bool(
+        model.variables
+    )

@@ -23,7 +23,8 @@ _PyDataset: Any = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 
 
 def with_local_shards(given: dict[str, Any], strategy: tf.distribute.Strategy) -> dict[str, Any]:
-    """The arguments of an epoch iterator, with an `x` that reads only this rank's samples, if it supports partial reads.
+    """The arguments of an epoch iterator, with an `x` that reads only this rank's samples, if it
+    supports partial reads.
 
     ```
     PyDataset with `rows` and `num_rows`      a PyDataset with the same workers
@@ -39,10 +40,18 @@ def with_local_shards(given: dict[str, Any], strategy: tf.distribute.Strategy) -
         return given
     if runner.sync.has_client_data and is_trained_on(current_call()):
         return given
-    if isinstance(x, _PyDataset) and callable(getattr(x, "rows", None)) and callable(getattr(x, "num_rows", None)):
+    if (
+        isinstance(x, _PyDataset)
+        and callable(getattr(x, "rows", None))
+        and callable(getattr(x, "num_rows", None))
+    ):
         return given | {"x": ShardedPyDataset(x, runner.group.world)}
     batches = read_grain(x) if KERAS_3 else None
-    return given if batches is None else given | {"x": _dataset(batches, runner.group.world), "shuffle": False}
+    return (
+        given
+        if batches is None
+        else given | {"x": _dataset(batches, runner.group.world), "shuffle": False}
+    )
 
 
 class ShardedPyDataset(_PyDataset):
@@ -53,7 +62,8 @@ class ShardedPyDataset(_PyDataset):
             super().__init__(given.workers, given.use_multiprocessing, given.max_queue_size)
         self._given, self._shards = given, ShardReader(given, world)
         self._shards.probe()
-        is_serial = world.is_elastic and given.workers <= 1 and not given.use_multiprocessing  # so it may not be thread-safe
+        # So it may not be thread-safe.
+        is_serial = world.is_elastic and given.workers <= 1 and not given.use_multiprocessing
         self._lock = threading.Lock() if is_serial else contextlib.nullcontext()
 
     def __len__(self) -> int:
@@ -81,7 +91,9 @@ class ShardedPyDataset(_PyDataset):
 
 def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
     shards = ShardReader(batches, world, json.dumps(batches.facts))
-    spec = tf.nest.map_structure(_spec, *(shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED))))
+    spec = tf.nest.map_structure(
+        _spec, *(shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED)))
+    )
 
     def read() -> Iterator[object]:
         count = 0
@@ -94,10 +106,13 @@ def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
                     break
 
     numbers = dict.fromkeys(
-        [FINGERPRINT_KEY, PLACE_KEY] if world.is_elastic else [FINGERPRINT_KEY], tf.TensorSpec([None], tf.int64)
+        [FINGERPRINT_KEY, PLACE_KEY] if world.is_elastic else [FINGERPRINT_KEY],
+        tf.TensorSpec([None], tf.int64),
     )
     signature = {**numbers, SHARDS_KEY: (spec,) * world.num_local}
-    dataset = tf.data.Dataset.from_generator(read, output_signature=signature).prefetch(tf.data.AUTOTUNE)
+    dataset = tf.data.Dataset.from_generator(read, output_signature=signature).prefetch(
+        tf.data.AUTOTUNE
+    )
     dataset.tfdist_facts, dataset.tfdist_reread = batches.facts, shards.reread
     return dataset
 
@@ -106,4 +121,6 @@ def _spec(*parts: object) -> tf.TensorSpec:
     """The spec of a shard of any size; dimensions that differ between batches are unknown."""
     tensors = [tf.convert_to_tensor(part) for part in parts]
     sizes = [set(size) for size in zip(*(tensor.shape[1:] for tensor in tensors), strict=True)]
-    return tf.TensorSpec([None, *(size.pop() if len(size) == 1 else None for size in sizes)], tensors[0].dtype)
+    return tf.TensorSpec(
+        [None, *(size.pop() if len(size) == 1 else None for size in sizes)], tensors[0].dtype
+    )

@@ -29,10 +29,17 @@ def requested_jit() -> Jit:
     return _requested.get()
 
 
-@patch("Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, collectives included.")
+@patch(
+    "Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, "
+    "collectives included."
+)
 def patch_jit_compile(patch: Patch) -> None:
     """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""
-    compile_model, resolve, setting = keras.Model.compile, keras.Model._resolve_auto_jit_compile, keras.Model.jit_compile
+    compile_model, resolve, setting = (
+        keras.Model.compile,
+        keras.Model._resolve_auto_jit_compile,
+        keras.Model.jit_compile,
+    )
 
     def resolve_auto(self: keras.Model) -> bool:
         return compiles_by_default(self) if is_ours(self.distribute_strategy) else resolve(self)
@@ -49,14 +56,25 @@ def patch_jit_compile(patch: Patch) -> None:
 
     @functools.wraps(compile_model)
     def compile_and_note(self: keras.Model, *args: object, **kwargs: object) -> None:
-        compile_model(self, *args, **kwargs)  # sets what "auto" resolves to, as it would the user's True
+        # Sets what "auto" resolves to, as it would the user's True.
+        compile_model(self, *args, **kwargs)
         given = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
-        if is_ours(self.distribute_strategy) and given.get("jit_compile", "auto") == "auto" and self.jit_compile:
+        if (
+            is_ours(self.distribute_strategy)
+            and given.get("jit_compile", "auto") == "auto"
+            and self.jit_compile
+        ):
             vars(self)["tfdist_jit_is_auto"] = True
-            self._compile_config.config["jit_compile"] = "auto"  # so that it may still fall back after it is saved and loaded
+            # So that it may still fall back after it is saved and loaded.
+            self._compile_config.config["jit_compile"] = "auto"
 
-    # Keras does not compile a loaded model whose class has another `compile` than the one that defines it.
-    patch.set(next(cls for cls in keras.Model.__mro__ if "compile" in vars(cls)), "compile", compile_and_note)
+    # Keras does not compile a loaded model whose class has another `compile` than the one that
+    # defines it.
+    patch.set(
+        next(cls for cls in keras.Model.__mro__ if "compile" in vars(cls)),
+        "compile",
+        compile_and_note,
+    )
     patch.set(keras.Model, "_resolve_auto_jit_compile", resolve_auto)
     patch.set(keras.Model, "jit_compile", setting.setter(set_jit_compile))
     for kind in ("train", "test", "predict"):
@@ -74,11 +92,16 @@ def compiles_by_default(model: keras.Model) -> bool:
 
 
 def resolve_jit(model: keras.Model, jit: Jit) -> Jit:
-    """Applies Keras 3's rules to a model whose step Keras does not compile itself; "auto" stays if it means yes."""
+    """Applies Keras 3's rules to a model whose step Keras does not compile itself; "auto" stays if
+    it means yes.
+    """
     if jit == "auto":
         return compiles_by_default(model) and jit
     if jit and not supports_jit(model):
-        warnings.warn("A layer of the model doesn't support `jit_compile=True`; it runs uncompiled.", stacklevel=3)
+        warnings.warn(
+            "A layer of the model doesn't support `jit_compile=True`; it runs uncompiled.",
+            stacklevel=3,
+        )
         return False
     return jit
 
@@ -93,7 +116,11 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
 
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
-        if not is_ours(self.distribute_strategy) or not self.jit_compile or (getattr(self, name) is not None and not force):
+        if (
+            not is_ours(self.distribute_strategy)
+            or not self.jit_compile
+            or (getattr(self, name) is not None and not force)
+        ):
             return make(self, force)
         self._jit_compile = False
         try:
@@ -101,17 +128,25 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
         finally:
             self._jit_compile = True
         is_auto = vars(self).get("tfdist_jit_is_auto", True)  # a model that was never compiled
-        setattr(self, name, functools.partial(_call_with, "auto" if is_auto else True, getattr(self, name)))
+        setattr(
+            self,
+            name,
+            functools.partial(_call_with, "auto" if is_auto else True, getattr(self, name)),
+        )
         return None
 
     return make_function
 
 
-def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], context: StepContext) -> StepFunction:
-    """Under "auto", repeats the first step without XLA if the compiler fails on its forward or backward pass, and stays without.
+def with_fallback(
+    step: StepFunction, retraced: Callable[[], StepFunction], context: StepContext
+) -> StepFunction:
+    """Under "auto", repeats the first step without XLA if the compiler fails on its forward or
+    backward pass, and stays without.
 
-    All ranks compile the same graph for it, so all fail, and before any of them has sent a gradient. A later batch may have a new
-    shape on some ranks only, and the others would wait in the all-reduce while those repeat the step.
+    All ranks compile the same graph for it, so all fail, and before any of them has sent a
+    gradient. A later batch may have a new shape on some ranks only, and the others would wait in
+    the all-reduce while those repeat the step.
     """
     has_run = False
 
@@ -119,13 +154,20 @@ def with_fallback(step: StepFunction, retraced: Callable[[], StepFunction], cont
         nonlocal step, has_run
         is_first, has_run = not has_run, True
         if is_first and requested_jit() == "auto" and tf.executing_eagerly():
-            context.group.forget_evenness()  # or a failure could cancel the barrier on some ranks, and not on others
+            # Or a failure could cancel the barrier on some ranks, and not on others.
+            context.group.forget_evenness()
         try:
             return step(batch)
         except tf.errors.OpError as error:
-            if not is_first or requested_jit() != "auto" or not is_compiler_failure(error, is_harmless=True):
+            if (
+                not is_first
+                or requested_jit() != "auto"
+                or not is_compiler_failure(error, is_harmless=True)
+            ):
                 raise
-            context.log_fallback(f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})")
+            context.log_fallback(
+                f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})"
+            )
         step = functools.partial(_call_with, False, retraced())
         return step(batch)
 

@@ -28,7 +28,10 @@ def running_fit() -> Call:
     """The running `fit`; its `epochs` report the training position, and resume from one."""
     call = current_call()
     if call is None or call.method != "fit":
-        raise UsageError("This callback works only inside `fit`; pass it in `callbacks`.", method=call and call.method)
+        raise UsageError(
+            "This callback works only inside `fit`; pass it in `callbacks`.",
+            method=call and call.method,
+        )
     return call
 
 
@@ -36,14 +39,21 @@ def fit_data() -> FitData:
     """The training data of the running `fit`."""
     given = running_fit().arguments
     x = given.get("x")
-    return FitData(x, _batch_size(x, given.get("batch_size")), bool(given.get("steps_per_epoch")), first_epoch())
+    return FitData(
+        x,
+        _batch_size(x, given.get("batch_size")),
+        bool(given.get("steps_per_epoch")),
+        first_epoch(),
+    )
 
 
 def first_epoch() -> int:
     """The epoch at which the running `fit` starts."""
     call = running_fit()
     # Callbacks that resume training set these, for Keras 3 and Keras 2.
-    initial = getattr(call.model, "_initial_epoch", None) or getattr(getattr(call.model, "_training_state", None), "_epoch", None)
+    initial = getattr(call.model, "_initial_epoch", None) or getattr(
+        getattr(call.model, "_training_state", None), "_epoch", None
+    )
     return int(initial or call.arguments.get("initial_epoch") or 0)
 
 
@@ -53,7 +63,9 @@ def is_validated_each_epoch() -> bool:
 
 
 def set_steps(steps: int | None) -> None:
-    """Sets the number of steps of the epoch that begins, for `fit` and its callbacks; None if unknown."""
+    """Sets the number of steps of the epoch that begins, for `fit` and its callbacks; None if
+    unknown.
+    """
     running_fit().epochs.set_steps(steps)
     for callback in fit_callbacks():
         if getattr(callback, "params", None) is not None:
@@ -63,7 +75,9 @@ def set_steps(steps: int | None) -> None:
 
 
 def steps_of_execution() -> tuple[int, bool | None]:
-    """The number of steps in the current execution, and whether it is the epoch's last; None if unknown."""
+    """The number of steps in the current execution, and whether it is the epoch's last; None if
+    unknown.
+    """
     call = current_call()
     if call is not None and call.method == "train_on_batch":
         return 1, True  # an epoch of one step
@@ -82,7 +96,11 @@ def data_position() -> tuple[object, object] | None:
         return None
     try:
         return iterator, iterator.position()
-    except (tf.errors.FailedPreconditionError, tf.errors.UnimplementedError, tf.errors.InvalidArgumentError):
+    except (
+        tf.errors.FailedPreconditionError,
+        tf.errors.UnimplementedError,
+        tf.errors.InvalidArgumentError,
+    ):
         return None
 
 
@@ -95,7 +113,9 @@ def rewind(position: tuple[Any, object] | None) -> bool:
 
 
 def skip_to(position: TrainingPosition) -> None:
-    """Skips the batches that were read before a position; called before the first step of a resumed `fit`."""
+    """Skips the batches that were read before a position; called before the first step of a resumed
+    `fit`.
+    """
     iterator = running_fit().epochs.iterator
     for _ in range(position.read):
         next(iterator)

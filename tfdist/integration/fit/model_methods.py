@@ -1,4 +1,6 @@
-"""Wraps `fit`, `evaluate`, `predict` and their `_on_batch` forms, to tell the strategy what runs."""
+"""Wraps `fit`, `evaluate`, `predict` and their `_on_batch` forms, to tell the strategy what
+runs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
 
 
-@patch("tf.distribute tells a strategy neither the model nor the arguments of the method that runs, and Keras has no hook for it.")
+@patch(
+    "tf.distribute tells a strategy neither the model nor the arguments of the method that runs, "
+    "and Keras has no hook for it."
+)
 def patch_model_methods(patch: Patch) -> None:
     """Lets `current_call` know what runs, with its callbacks and its epoch iterator."""
     for name in METHODS:
@@ -32,7 +37,9 @@ def patch_model_methods(patch: Patch) -> None:
     create = keras.callbacks.CallbackList.__init__
 
     @functools.wraps(create)
-    def create_and_note(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
+    def create_and_note(
+        self: keras.callbacks.CallbackList, *args: object, **kwargs: object
+    ) -> None:
         create(self, *args, **kwargs)
         record_callbacks(self)
 
@@ -40,7 +47,9 @@ def patch_model_methods(patch: Patch) -> None:
     end_epoch = keras.callbacks.CallbackList.on_epoch_end
 
     @functools.wraps(end_epoch)
-    def end_epoch_and_stop(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
+    def end_epoch_and_stop(
+        self: keras.callbacks.CallbackList, *args: object, **kwargs: object
+    ) -> None:
         end_epoch(self, *args, **kwargs)
         if handler := current_handler():
             handler.end_epoch(self)
@@ -54,7 +63,8 @@ def patch_model_methods(patch: Patch) -> None:
 
 
 def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
-    from tfdist.integration.fit.file_callbacks import file_callbacks_once  # subclasses Keras: see `_compat/keras_version.py`
+    # Subclasses Keras: see `_compat/keras_version.py`.
+    from tfdist.integration.fit.file_callbacks import file_callbacks_once
 
     name, signature = method.__name__, inspect.signature(method)
 
@@ -84,7 +94,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                         result = method(*given.args, **given.kwargs)
                         files.close()
                 except BaseException as error:
-                    announce(error)  # before the files close, which waits for a checkpoint that is being written
+                    # Before the files close, which waits for a checkpoint that is being written.
+                    announce(error)
                     if is_our_fit:
                         strategy.preflight.after_fit(self, completed=False)
                     raise
@@ -97,7 +108,9 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
 
 @contextlib.contextmanager
 def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
-    """Watches a method for stalled and failed ranks, and a `fit` for preemption too; yields what `Monitor.watching` does."""
+    """Watches a method for stalled and failed ranks, and a `fit` for preemption too; yields what
+    `Monitor.watching` does.
+    """
     strategy = call.model.distribute_strategy
 
     def is_in_step(error: BaseException) -> bool:
@@ -108,18 +121,25 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
     with contextlib.ExitStack() as stack:
         announce = None
         if is_ours(strategy):
-            monitor, backend = strategy._coordinator.monitor, runner_of(strategy).group._global_executor._backend
+            monitor, backend = (
+                strategy._coordinator.monitor,
+                runner_of(strategy).group._global_executor._backend,
+            )
             monitor.graphs_can_block = backend.transport is None or backend is not backend.host
             announce = stack.enter_context(monitor.watching(call.method, is_in_step))
         if call.method == "fit":
-            coordinator = strategy._coordinator if is_ours(strategy) else Coordinator(LocalControlPlane())
+            coordinator = (
+                strategy._coordinator if is_ours(strategy) else Coordinator(LocalControlPlane())
+            )
             stack.enter_context(PreemptionHandler(call, coordinator).running())
         yield announce or (lambda error: None)
 
 
 @contextlib.contextmanager
 def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
-    """Recovers a mismatch of ranks from TensorFlow's error, and says what failed to compile, or which batch to read."""
+    """Recovers a mismatch of ranks from TensorFlow's error, and says what failed to compile, or
+    which batch to read.
+    """
     try:
         yield
     except tf.errors.OpError as error:
@@ -131,8 +151,13 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
         if "RankMismatchError" in error.message:
             strategy._coordinator.monitor.interrupt.check()
         if is_compiler_failure(error):
-            message = "XLA has failed to compile the step; the error above says why. Compile the model with jit_compile=False."
+            message = (
+                "XLA has failed to compile the step; the error above says why. Compile the model "
+                "with jit_compile=False."
+            )
             raise CompilationError(message, error=type(error).__name__) from error
         if not reads_data(error.message):
             raise
-        raise type(error)(error.node_def, error.op, runner.inputs.explain_failure(error.message)) from error
+        raise type(error)(
+            error.node_def, error.op, runner.inputs.explain_failure(error.message)
+        ) from error

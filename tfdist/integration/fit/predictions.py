@@ -9,7 +9,10 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 
 
-@patch("Keras interleaves the predictions of workers, while our shards are consecutive parts of the batch.")
+@patch(
+    "Keras interleaves the predictions of workers, while our shards are consecutive parts of the "
+    "batch."
+)
 def patch_predictions(patch: Patch) -> None:
     """Replaces Keras's concatenation by an all-gather."""
     module = keras_module("src.backend.tensorflow.trainer" if KERAS_3 else "src.engine.training")
@@ -19,9 +22,16 @@ def patch_predictions(patch: Patch) -> None:
     def concat(value: object, strategy: tf.distribute.Strategy) -> object:
         if not is_ours(strategy):
             return original(value, strategy)
-        return strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value))
+        return strategy.extended.group.all_gather_samples(
+            strategy.experimental_local_results(value)
+        )
 
     patch.set(module, "_multi_worker_concat", concat)
-    # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which it rejects.
+    # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which it
+    # rejects.
     of_devices = module.concat
-    patch.set(module, "concat", functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis)))
+    patch.set(
+        module,
+        "concat",
+        functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis)),
+    )

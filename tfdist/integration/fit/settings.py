@@ -12,13 +12,21 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import model_variables, name_and_shape
 
-# These change training, so every rank must have them. Others, such as loggers, may be on one rank only.
+# These change training, so every rank must have them. Others, such as loggers, may be on one rank
+# only.
 _STEERING = ("EarlyStopping", "LearningRateScheduler", "ReduceLROnPlateau", "TerminateOnNaN")
 _ARGUMENTS = (
     *("batch_size", "epochs", "initial_epoch", "steps_per_epoch", "steps"),
     *("validation_steps", "validation_freq", "shuffle", "class_weight"),
 )
-_NUMBERED = ("name", "build_config", "shared_object_id", "inbound_nodes", "input_layers", "output_layers")
+_NUMBERED = (
+    "name",
+    "build_config",
+    "shared_object_id",
+    "inbound_nodes",
+    "input_layers",
+    "output_layers",
+)
 """Config keys with names that Keras numbers in the order in which a process creates layers."""
 
 
@@ -30,7 +38,10 @@ def call_settings(call: Call) -> dict[str, Any]:
     return {
         call.method: _arguments(call),
         "optimizer": _describe(getattr(model, "optimizer", None)),
-        **{name: _describe(compiled.get(name)) for name in ("loss", "loss_weights", "metrics", "weighted_metrics")},
+        **{
+            name: _describe(compiled.get(name))
+            for name in ("loss", "loss_weights", "metrics", "weighted_metrics")
+        },
         "layers": _layers(model),
         "variables": [f"{name_and_shape(v)} {tf.as_dtype(v.dtype).name}" for v in variables],
         "num_trainable_variables": sum(bool(v.trainable) for v in variables),
@@ -38,7 +49,9 @@ def call_settings(call: Call) -> dict[str, Any]:
 
 
 def script_settings(call: Call) -> dict[str, Any]:
-    """The settings that a resumed script must repeat: all but its variables and the range of epochs."""
+    """The settings that a resumed script must repeat: all but its variables and the range of
+    epochs.
+    """
     settings = call_settings(call)
     del settings["variables"]
     for name in ("epochs", "initial_epoch"):
@@ -47,7 +60,8 @@ def script_settings(call: Call) -> dict[str, Any]:
 
 
 def lasting_settings(call: Call) -> dict[str, Any]:
-    """The script's settings that also hold for a joining worker, which skipped the calls that built models and changed rates.
+    """The script's settings that also hold for a joining worker, which skipped the calls that built
+    models and changed rates.
 
     A numeric learning rate arrives with the variables.
     """
@@ -61,7 +75,10 @@ def lasting_settings(call: Call) -> dict[str, Any]:
 def _without_rates(config: object) -> object:
     if not isinstance(config, Mapping):
         return config
-    is_rate = {name: name == "learning_rate" and not isinstance(value, Mapping) for name, value in config.items()}
+    is_rate = {
+        name: name == "learning_rate" and not isinstance(value, Mapping)
+        for name, value in config.items()
+    }
     return {name: _without_rates(value) for name, value in config.items() if not is_rate[name]}
 
 
@@ -69,12 +86,16 @@ def _arguments(call: Call) -> dict[str, object]:
     given = call.arguments
     plain = {name: _describe(given[name]) for name in _ARGUMENTS if name in given}
     if call.method == "fit":
-        plain["validation"] = bool(given.get("validation_split")) or given.get("validation_data") is not None
+        plain["validation"] = (
+            bool(given.get("validation_split")) or given.get("validation_data") is not None
+        )
     callbacks = given.get("callbacks")
     callbacks = getattr(callbacks, "callbacks", callbacks) or []
     callbacks = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
     plain["callbacks that steer training"] = [
-        _describe(each) for each in callbacks if type(each).__name__ in _STEERING or getattr(each, "steers", False)
+        _describe(each)
+        for each in callbacks
+        if type(each).__name__ in _STEERING or getattr(each, "steers", False)
     ]
     return plain
 
@@ -83,8 +104,12 @@ def _layers(model: keras.Model) -> list[dict[str, object]]:
     """The configuration of the model, or of each layer where a subclassed model has none."""
     config = _config(model)
     if "layers" in config:
-        return [{"class": layer["class_name"], **_plain(layer["config"])} for layer in config["layers"]]
-    return [{"class": type(layer).__name__, **_config(layer)} for layer in getattr(model, "layers", [])]
+        return [
+            {"class": layer["class_name"], **_plain(layer["config"])} for layer in config["layers"]
+        ]
+    return [
+        {"class": type(layer).__name__, **_config(layer)} for layer in getattr(model, "layers", [])
+    ]
 
 
 def _config(thing: keras.layers.Layer) -> dict[str, Any]:
@@ -98,8 +123,12 @@ def _plain(value: object) -> Any:
     """Nested plain values; names that Keras numbers by the order of creation are left out."""
     if isinstance(value, Mapping) and str(value.get("class_name")).endswith("Policy"):
         return " ".join(map(str, value["config"].values()))  # a dtype policy has only a name
-    if isinstance(value, Mapping) and "lambda" in (str(value.get("class_name")).strip("_"), value.get("function_type")):
-        # Its code holds the script's path, which may differ by host. On Keras 2 this is the whole config of a layer.
+    if isinstance(value, Mapping) and "lambda" in (
+        str(value.get("class_name")).strip("_"),
+        value.get("function_type"),
+    ):
+        # Its code holds the script's path, which may differ by host. On Keras 2 this is the whole
+        # config of a layer.
         return {"function": "a lambda"} if "function_type" in value else "a lambda"
     if isinstance(value, Mapping):
         return {str(key): _plain(inner) for key, inner in value.items() if key not in _NUMBERED}
@@ -115,7 +144,8 @@ def _describe(thing: object) -> object:
         return [_describe(inner) for inner in thing]
     if thing is None or isinstance(thing, str | int | float | bool):
         return thing
-    if isinstance(thing, np.generic | np.ndarray):  # Keras 2's learning rates, and tables of preprocessing layers
+    # Keras 2's learning rates, and tables of preprocessing layers.
+    if isinstance(thing, np.generic | np.ndarray):
         return thing.tolist()
     if hasattr(thing, "get_config"):
         return {"class": type(thing).__name__, **_config(thing)}

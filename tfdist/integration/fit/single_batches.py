@@ -24,7 +24,10 @@ class _StepFunctions:
         return getattr(object.__getattribute__(self, "_of_shards"), name)
 
 
-@patch("Keras 3 uses one trace for a whole batch, which the step has to shard, and for a dataset's shard of the same shape.")
+@patch(
+    "Keras 3 uses one trace for a whole batch, which the step has to shard, and for a dataset's "
+    "shard of the same shape."
+)
 def patch_single_batches(patch: Patch) -> None:
     """Has Keras create each step function twice; only what is called is traced."""
     for name in ("train_function", "test_function", "predict_function"):
@@ -37,7 +40,11 @@ def _making_two(name: str) -> Callable[..., object]:
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
         strategy, exists = self.distribute_strategy, getattr(self, name) is not None and not force
-        if exists or not is_ours(strategy) or not group_of(strategy).global_world.has_other_replicas:
+        if (
+            exists
+            or not is_ours(strategy)
+            or not group_of(strategy).global_world.has_other_replicas
+        ):
             return make(self, force)
         make(self, True)
         of_shards = getattr(self, name)

@@ -19,13 +19,20 @@ class StepHooks:
     """A mixin for Keras's epoch iterators, which reports the progress of `fit` to the strategy."""
 
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
-        """The steps of an epoch, with hooks before the first and around each; a callback that ends the epoch skips `end_steps`."""
+        """The steps of an epoch, with hooks before the first and around each.
+
+        A callback that ends the epoch skips `end_steps`.
+        """
         model = self._fitted_model()
         if model is None:
             yield from steps
             return
         runner = runner_of(model.distribute_strategy)
-        monitor = model.distribute_strategy._coordinator.monitor if is_ours(model.distribute_strategy) else None
+        monitor = (
+            model.distribute_strategy._coordinator.monitor
+            if is_ours(model.distribute_strategy)
+            else None
+        )
         if preemption := current_handler():
             preemption.begin_epoch()
         if is_ours(model.distribute_strategy) and not runner.sync.has_local_steps:
@@ -55,4 +62,8 @@ class StepHooks:
     def _fitted_model(self) -> keras.Model | None:
         """The model that is trained; None in `evaluate` and `predict`."""
         call = current_call()
-        return call.model if call is not None and call.method == "fit" and call.epochs is self else None
+        return (
+            call.model
+            if call is not None and call.method == "fit" and call.epochs is self
+            else None
+        )

@@ -12,22 +12,28 @@ from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
 
 def check_distributed(model: keras.Model) -> None:
-    """Refuses to train a model outside of any multi-worker strategy in a process that was launched as one of several."""
+    """Refuses to train a model outside of any multi-worker strategy in a process that was launched
+    as one of several.
+    """
     if _is_shared(model):
         return
     launch = read_launch(os.environ)
     if launch is None or launch.size == 1:
         return
     raise LaunchError(
-        f"{launch} started {launch.size} processes, and each would train a {type(model).__name__} of its own: it was created "
-        "outside of a multi-worker strategy. Call `tfdist.distribute()` before creating the model, or create and compile it in "
-        "the scope of a HierarchicalStrategy; to train independently, use HierarchicalStrategy(communicator='local').",
+        f"{launch} started {launch.size} processes, and each would train a {type(model).__name__} "
+        "of its own: it was created outside of a multi-worker strategy. Call "
+        "`tfdist.distribute()` before creating the model, or create and compile it in the scope "
+        "of a HierarchicalStrategy; to train independently, use "
+        "HierarchicalStrategy(communicator='local').",
         model=model.name,
     )
 
 
 def _is_shared(model: keras.Model) -> bool:
-    """Whether the model is distributed, or local on purpose; on Keras 2 Horovod's optimizer all-reduces by itself."""
+    """Whether the model is distributed, or local on purpose; on Keras 2 Horovod's optimizer
+    all-reduces by itself.
+    """
     strategy = getattr(model, "_distribute_strategy" if KERAS_3 else "_distribution_strategy", None)
     if strategy is None:
         return not KERAS_3 and is_horovod_optimizer(getattr(model, "optimizer", None))

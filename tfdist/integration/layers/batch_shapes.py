@@ -1,4 +1,6 @@
-"""Patches of operations whose output is as wide as the longest sample of a batch, such as the one behind `TextVectorization`."""
+"""Patches of operations whose output is as wide as the longest sample of a batch, such as the one
+behind `TextVectorization`.
+"""
 
 import functools
 import threading
@@ -11,31 +13,57 @@ from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
-_thread = threading.local()  # whether the step has used ragged tensors; a replica's thread lives for one step
+# Whether the step has used ragged tensors; a replica's thread lives for one step.
+_thread = threading.local()
 
 
-@patch("These ops pad to the longest sample of the shard, where one process pads to that of the global batch.")
+@patch(
+    "These ops pad to the longest sample of the shard, where one process pads to that of the "
+    "global batch."
+)
 def patch_batch_shapes(patch: Patch) -> None:
     """Pads to the longest sample of all replicas, inside Keras's steps."""
-    to_tensor, to_sparse, sequence_mask = tf.RaggedTensor.to_tensor, tf.RaggedTensor.to_sparse, tf.sequence_mask
+    to_tensor, to_sparse, sequence_mask = (
+        tf.RaggedTensor.to_tensor,
+        tf.RaggedTensor.to_sparse,
+        tf.sequence_mask,
+    )
     row_lengths = tf.RaggedTensor.row_lengths
 
     @functools.wraps(to_tensor)
     def to_global_tensor(
-        self: tf.RaggedTensor, default_value: object = None, name: str | None = None, shape: Sequence[int | None] | None = None
+        self: tf.RaggedTensor,
+        default_value: object = None,
+        name: str | None = None,
+        shape: Sequence[int | None] | None = None,
     ) -> tf.Tensor:
         dense, rank = to_tensor(self, default_value, name, shape), self.shape.rank
         if not _is_in_step() or rank is None:
             return dense
-        given = tf.get_static_value(shape) if tf.is_tensor(shape) else [None] * rank if shape is None else list(shape)
-        is_open = [given is not None and axis > 0 and self.shape[axis] is None and _is_open(given[axis]) for axis in range(rank)]
+        given = (
+            tf.get_static_value(shape)
+            if tf.is_tensor(shape)
+            else [None] * rank
+            if shape is None
+            else list(shape)
+        )
+        is_open = [
+            given is not None and axis > 0 and self.shape[axis] is None and _is_open(given[axis])
+            for axis in range(rank)
+        ]
         if any(is_open) and _can_communicate(self.row_splits):
             _thread.has_ragged = True
             local, static = tf.shape(dense, tf.int64), dense.shape
             dense = to_tensor(self, default_value, name, tf.where(is_open, _largest(local), local))
-            dense.set_shape([None if is_free else length for is_free, length in zip(is_open, static, strict=True)])
+            dense.set_shape(
+                [
+                    None if is_free else length
+                    for is_free, length in zip(is_open, static, strict=True)
+                ]
+            )
         if corrector() is not None and not dense.dtype.is_floating:
-            label(dense, Dependence(Form.SAMPLES))  # the layout of ragged tensors says nothing more about the samples
+            # The layout of ragged tensors says nothing more about the samples.
+            label(dense, Dependence(Form.SAMPLES))
         return dense
 
     @functools.wraps(to_sparse)
@@ -52,9 +80,16 @@ def patch_batch_shapes(patch: Patch) -> None:
         return row_lengths(self, *args, **kwargs)
 
     @functools.wraps(sequence_mask)
-    def global_sequence_mask(lengths: tf.Tensor, maxlen: tf.Tensor | None = None, *args: object, **kwargs: object) -> tf.Tensor:
-        # The mask of a ragged tensor must match its padded width; any other mask matches a width that the step chose.
-        is_of_ragged = getattr(_thread, "has_ragged", False) and maxlen is None and isinstance(lengths, tf.Tensor)
+    def global_sequence_mask(
+        lengths: tf.Tensor, maxlen: tf.Tensor | None = None, *args: object, **kwargs: object
+    ) -> tf.Tensor:
+        # The mask of a ragged tensor must match its padded width; any other mask matches a width
+        # that the step chose.
+        is_of_ragged = (
+            getattr(_thread, "has_ragged", False)
+            and maxlen is None
+            and isinstance(lengths, tf.Tensor)
+        )
         if is_of_ragged and _is_in_step() and _can_communicate(lengths):
             maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
         return sequence_mask(lengths, maxlen, *args, **kwargs)
@@ -71,15 +106,20 @@ def _is_in_step() -> bool:
 
 
 def _can_communicate(lengths: tf.Tensor) -> bool:
-    """Only for a whole batch, and where all replicas arrive: not in a branch, a loop or another function."""
+    """Only for a whole batch, and where all replicas arrive: not in a branch, a loop or another
+    function.
+    """
     current = corrector()
     if current is not None and current.peek(lengths).form is not Form.SAMPLES:
         return False
-    if current_step().graph is tf.compat.v1.get_default_graph() and not (current and current.replica.has_branched):
+    if current_step().graph is tf.compat.v1.get_default_graph() and not (
+        current and current.replica.has_branched
+    ):
         return True
     if current is not None:
         step_context().warn(
-            "it pads samples to the longest inside a branch, loop or nested tf.function, where that is each replica's own"
+            "it pads samples to the longest inside a branch, loop or nested tf.function, where "
+            "that is each replica's own"
         )
     return False
 
@@ -92,9 +132,14 @@ def _largest(lengths: tf.Tensor) -> tf.Tensor:
     """The maximum of each element of a vector over all replicas, and at least 0."""
 
     def merged(strategy: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-        return tf.reduce_max(strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value)), 0)
+        return tf.reduce_max(
+            strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value)),
+            0,
+        )
 
-    largest = tf.maximum(tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],)), 0)
+    largest = tf.maximum(
+        tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],)), 0
+    )
     largest.set_shape(lengths.shape)
     label(largest, Dependence())
     return largest

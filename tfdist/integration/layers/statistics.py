@@ -16,14 +16,19 @@ from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector
 
 
-@patch("The step analysis would otherwise synchronize batch normalization, and misread an activity penalty.")
+@patch(
+    "The step analysis would otherwise synchronize batch normalization, and misread an activity "
+    "penalty."
+)
 def patch_layer_statistics(patch: Patch) -> None:
     """Batch normalization stays per replica unless it is `synchronized`, as in every framework."""
     owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
     normalize = owner.call
 
     @functools.wraps(normalize)
-    def call(self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
+    def call(
+        self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
+    ) -> tf.Tensor:
         if (current := corrector()) is None or not isinstance(inputs, tf.Tensor):
             return normalize(self, inputs, *args, **kwargs)
         given = current.exact(inputs)
@@ -39,14 +44,23 @@ def patch_layer_statistics(patch: Patch) -> None:
 
 
 def _patch_activity_regularizers(patch: Patch) -> None:
-    """Keras 3 divides their penalty by the batch size, which is an anonymous constant where shapes are static."""
+    """Keras 3 divides their penalty by the batch size, which is an anonymous constant where shapes
+    are static.
+    """
     add_loss = keras.layers.Layer.add_loss
 
     @functools.wraps(add_loss)
     def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
         current, caller = corrector(), sys._getframe(1)
-        is_penalty = caller.f_code.co_name == "__call__" and is_keras_module(caller.f_globals["__name__"])
-        if current is not None and current.replica.has_static_sizes and is_penalty and isinstance(loss, tf.Tensor):
+        is_penalty = caller.f_code.co_name == "__call__" and is_keras_module(
+            caller.f_globals["__name__"]
+        )
+        if (
+            current is not None
+            and current.replica.has_static_sizes
+            and is_penalty
+            and isinstance(loss, tf.Tensor)
+        ):
             label(loss, Dependence(Form.PARTIAL))
         add_loss(self, loss)
 

@@ -1,4 +1,6 @@
-"""Proves that a metric only adds sums over samples to its state, so that each replica may update it with its own."""
+"""Proves that a metric only adds sums over samples to its state, so that each replica may update it
+with its own.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -16,7 +18,9 @@ _WRITES = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
-    """Traces `update(*samples)` for batches of any size, without running it; False if there is any doubt."""
+    """Traces `update(*samples)` for batches of any size, without running it; False if there is any
+    doubt.
+    """
 
     def traced(*tensors: tf.Tensor) -> None:
         for tensor in tensors:

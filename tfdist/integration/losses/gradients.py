@@ -19,30 +19,57 @@ Differentiate = Callable[[object, object, object], object]
 """Takes targets, sources and output gradients, which may be nested."""
 
 
-@patch("A custom step calls tapes and optimizers itself, and neither has a hook for correcting its gradients.")
+@patch(
+    "A custom step calls tapes and optimizers itself, and neither has a hook for correcting its "
+    "gradients."
+)
 def patch_gradients(patch: Patch) -> None:
     """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""
     of_tape, of_graph = tf.GradientTape.gradient, tf.gradients
 
     @functools.wraps(of_tape)
     def gradient(
-        self: tf.GradientTape, target: object, sources: object, output_gradients: object = None, *args: object, **kwargs: object
+        self: tf.GradientTape,
+        target: object,
+        sources: object,
+        output_gradients: object = None,
+        *args: object,
+        **kwargs: object,
     ) -> object:
-        is_open = self._recording or self._tape is None  # for an exhausted tape, the original raises
+        # For an exhausted tape, the original raises.
+        is_open = self._recording or self._tape is None
         recording = contextlib.nullcontext() if is_open else self
-        return _differentiate(lambda *given: of_tape(self, *given, *args, **kwargs), target, sources, output_gradients, recording)
+        return _differentiate(
+            lambda *given: of_tape(self, *given, *args, **kwargs),
+            target,
+            sources,
+            output_gradients,
+            recording,
+        )
 
     @functools.wraps(of_graph)
-    def gradients(ys: object, xs: object, grad_ys: object = None, *args: object, **kwargs: object) -> object:
+    def gradients(
+        ys: object, xs: object, grad_ys: object = None, *args: object, **kwargs: object
+    ) -> object:
         xs = list(xs) if isinstance(xs, list | tuple) else [xs]
-        return _differentiate(lambda *given: of_graph(*given, *args, **kwargs), ys, xs, grad_ys, contextlib.nullcontext())
+        return _differentiate(
+            lambda *given: of_graph(*given, *args, **kwargs),
+            ys,
+            xs,
+            grad_ys,
+            contextlib.nullcontext(),
+        )
 
     patch.set(tf.GradientTape, "gradient", gradient)
     patch.set(tf, "gradients", gradients)
 
 
 def _differentiate(
-    original: Differentiate, target: object, sources: object, seeds: object, recording: contextlib.AbstractContextManager[object]
+    original: Differentiate,
+    target: object,
+    sources: object,
+    seeds: object,
+    recording: contextlib.AbstractContextManager[object],
 ) -> object:
     if not in_replica() or step_context().step is None:
         return original(target, sources, seeds)
@@ -51,19 +78,34 @@ def _differentiate(
     current = corrector()
     if current is None or not is_dense or not targets:
         current_step().losses += targets
-        may_have_samples = seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
+        may_have_samples = (
+            seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
+        )
         is_averaged = step_context().averages and not current_step().is_analyzed
-        if may_have_samples and is_averaged and all(isinstance(source, tf.Variable) for source in flat):
-            # TensorFlow differentiates the sum of per-sample losses, which the step's average must not weight.
-            seeds = [tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype) for loss in targets]
+        if (
+            may_have_samples
+            and is_averaged
+            and all(isinstance(source, tf.Variable) for source in flat)
+        ):
+            # TensorFlow differentiates the sum of per-sample losses, which the step's average must
+            # not weight.
+            seeds = [
+                tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype)
+                for loss in targets
+            ]
         gradients = original(target, sources, seeds)
         _note_lookups(gradients)
         return gradients
     if seeds is not None:
         with recording:
             pairs = zip(targets, tf.nest.flatten(seeds), strict=True)
-            targets = [each if seed is None else each * tf.stop_gradient(tf.cast(seed, each.dtype)) for each, seed in pairs]
-    found = current.differentiate(targets, flat, recording, lambda losses, by: tf.nest.flatten(original(losses, by, None)))
+            targets = [
+                each if seed is None else each * tf.stop_gradient(tf.cast(seed, each.dtype))
+                for each, seed in pairs
+            ]
+    found = current.differentiate(
+        targets, flat, recording, lambda losses, by: tf.nest.flatten(original(losses, by, None))
+    )
     return tf.nest.pack_sequence_as(sources, found)
 
 
@@ -74,24 +116,40 @@ def _note_lookups(gradients: object) -> None:
         return
     for gradient in tf.nest.flatten(gradients):
         if isinstance(gradient, tf.IndexedSlices):
-            note_lookups_in_graph(gradient, step.static_counts[context.replica], context.warn_of_slices)
+            note_lookups_in_graph(
+                gradient, step.static_counts[context.replica], context.warn_of_slices
+            )
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
-    """In a step that is not analyzed, the factor that cancels the replica's share of a per-sample loss; otherwise 1."""
+    """In a step that is not analyzed, the factor that cancels the replica's share of a per-sample
+    loss; otherwise 1.
+    """
     if loss.shape.rank == 0:
         return tf.ones([])
     inverse = tf.math.divide_no_nan(1.0, tf.cast(step_context().batch_share(), tf.float32))
     # An unknown leading dimension is the batch size.
     if loss.shape[0] is None:
         return inverse
-    return tf.where(tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0]), inverse, 1.0)
+    return tf.where(
+        tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0]), inverse, 1.0
+    )
 
 
 def patch_optimizers() -> None:
-    """Extends `patch_gradients` to the optimizer classes defined so far, which then correct gradients that a step has changed."""
-    bases = [keras.optimizers.Optimizer] if KERAS_3 else [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
-    name, wrap = ("apply", _correcting_apply) if KERAS_3 else ("apply_gradients", _correcting_apply_gradients)
+    """Extends `patch_gradients` to the optimizer classes defined so far, which then correct
+    gradients that a step has changed.
+    """
+    bases = (
+        [keras.optimizers.Optimizer]
+        if KERAS_3
+        else [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
+    )
+    name, wrap = (
+        ("apply", _correcting_apply)
+        if KERAS_3
+        else ("apply_gradients", _correcting_apply_gradients)
+    )
     classes = set(bases) | (set() if KERAS_3 else {keras.mixed_precision.LossScaleOptimizer})
     new = list(classes)
     while new:
@@ -99,14 +157,20 @@ def patch_optimizers() -> None:
         classes.update(new)
     for cls in classes:
         method = getattr(cls, name, None)
-        if method is not None and (name in vars(cls) or cls in bases) and not hasattr(method, "tfdist_corrects"):
+        if (
+            method is not None
+            and (name in vars(cls) or cls in bases)
+            and not hasattr(method, "tfdist_corrects")
+        ):
             wrapped = functools.wraps(method)(wrap(method))
             wrapped.tfdist_corrects = True  # type: ignore[attr-defined]
             patch_gradients.set(cls, name, wrapped)
 
 
 def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
-    def apply(self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object) -> object:
+    def apply(
+        self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object
+    ) -> object:
         if (current := corrector()) is None:
             return original(self, grads, *args, **kwargs)
         grads = [current.for_optimizer(gradient, is_reduced=False) for gradient in grads]
@@ -118,12 +182,20 @@ def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
 
 def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[..., object]:
     def apply_gradients(
-        self: keras.optimizers.Optimizer, grads_and_vars: Iterable[tuple[Gradient, tf.Variable]], *args: object, **kwargs: object
+        self: keras.optimizers.Optimizer,
+        grads_and_vars: Iterable[tuple[Gradient, tf.Variable]],
+        *args: object,
+        **kwargs: object,
     ) -> object:
         if (current := corrector()) is None:
             return original(self, grads_and_vars, *args, **kwargs)
-        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not kwargs.get("experimental_aggregate_gradients", True)
-        pairs = [(current.for_optimizer(gradient, is_reduced=is_reduced), variable) for gradient, variable in grads_and_vars]
+        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not kwargs.get(
+            "experimental_aggregate_gradients", True
+        )
+        pairs = [
+            (current.for_optimizer(gradient, is_reduced=is_reduced), variable)
+            for gradient, variable in grads_and_vars
+        ]
         with using(None):
             return original(self, pairs, *args, **kwargs)
 

@@ -27,7 +27,10 @@ from tfdist.step.replicas import (
 )
 
 
-@patch("Keras assumes that all shards are equal in size and that a loss is a mean over independent samples.")
+@patch(
+    "Keras assumes that all shards are equal in size and that a loss is a mean over independent "
+    "samples."
+)
 def patch_losses(patch: Patch) -> None:
     """Gives losses what they need of the other replicas' samples.
 
@@ -41,7 +44,9 @@ def patch_losses(patch: Patch) -> None:
 
 
 def patch_custom_losses(model: keras.Model) -> None:
-    """Extends `patch_losses` to a model's loss classes that override `__call__`, which may do anything with the batch."""
+    """Extends `patch_losses` to a model's loss classes that override `__call__`, which may do
+    anything with the batch.
+    """
     for loss in tf.nest.flatten(getattr(model, "loss", None)):
         owner = next((cls for cls in type(loss).__mro__ if "__call__" in vars(cls)), None)
         if owner is None or not isinstance(loss, keras.losses.Loss):
@@ -51,17 +56,30 @@ def patch_custom_losses(model: keras.Model) -> None:
 
 
 def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """Wraps a `__call__` to receive the global batch in Keras's methods; a custom training loop calls it unchanged."""
+    """Wraps a `__call__` to receive the global batch in Keras's methods.
+
+    A custom training loop calls it unchanged.
+    """
 
     @functools.wraps(original)
     def call(self: keras.losses.Loss, *args: object, **named: object) -> tf.Tensor:
-        is_composite = any(isinstance(part, tf.SparseTensor | tf.RaggedTensor) for part in tf.nest.flatten((args, named)))
-        if is_composite or _reduction(self) == "none" or not in_replica() or not current_step().is_keras_step:
+        is_composite = any(
+            isinstance(part, tf.SparseTensor | tf.RaggedTensor)
+            for part in tf.nest.flatten((args, named))
+        )
+        if (
+            is_composite
+            or _reduction(self) == "none"
+            or not in_replica()
+            or not current_step().is_keras_step
+        ):
             return original(self, *args, **named)
         names = inspect.getfullargspec(original).args[1:3] or ["y_true", "y_pred"]
         y_true, y_pred, *rest = *args, *(named.pop(name) for name in names[len(args) :])
 
-        def computed(y_true: tf.Tensor, y_pred: tf.Tensor, others: tuple[list[object], dict[str, object]]) -> tf.Tensor:
+        def computed(
+            y_true: tf.Tensor, y_pred: tf.Tensor, others: tuple[list[object], dict[str, object]]
+        ) -> tf.Tensor:
             with _allowing_means(self, step_context().averages):
                 return original(self, y_true, y_pred, *others[0], **others[1])
 
@@ -72,7 +90,9 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
 
 
 def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """In an analyzed step, a loss is given the values of one process, and declares what it returns."""
+    """In an analyzed step, a loss is given the values of one process, and declares what it
+    returns.
+    """
 
     @functools.wraps(distributed)
     def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
@@ -83,21 +103,38 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         if current is None or _reduction(self) == "none":
             return distributed(self, *args, **kwargs)
         flat = tf.nest.flatten((args, kwargs))
-        values = {index: current.exact(each) for index, each in enumerate(flat) if isinstance(each, tf.Tensor)}
+        values = {
+            index: current.exact(each)
+            for index, each in enumerate(flat)
+            if isinstance(each, tf.Tensor)
+        }
         args, kwargs = tf.nest.pack_sequence_as(
             (args, kwargs), [values[p].tensor if p in values else e for p, e in enumerate(flat)]
         )
         is_changed = any(value.tensor is not flat[index] for index, value in values.items())
         is_composite = any(isinstance(each, tf.RaggedTensor | tf.SparseTensor) for each in flat)
-        is_shared = all(value.dependence.form is Form.SHARED for value in values.values()) and not is_composite
+        is_shared = (
+            all(value.dependence.form is Form.SHARED for value in values.values())
+            and not is_composite
+        )
         if is_shared and (is_changed or not current.replica.has_static_sizes):
             with as_one_process():
                 return distributed(self, *args, **kwargs)
-        filtered = [value.tensor for value in values.values() if not value.dependence.is_regular and value.dependence.axis == 0]
+        filtered = [
+            value.tensor
+            for value in values.values()
+            if not value.dependence.is_regular and value.dependence.axis == 0
+        ]
         with using(None), _filtered(filtered[0] if filtered and _can_count(current) else None):
             found = distributed(self, *args, **kwargs)
         if isinstance(found, tf.Tensor):
-            label(found, Dependence(Form.PARTIAL, degree=int(not step_context().averages and not _is_scaled_later(self))))
+            label(
+                found,
+                Dependence(
+                    Form.PARTIAL,
+                    degree=int(not step_context().averages and not _is_scaled_later(self)),
+                ),
+            )
         return found
 
     return call
@@ -105,13 +142,17 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 
 def _can_count(current: Corrector) -> bool:
     if not (can := current.replica.can_communicate()):
-        current.replica.warn("a loss receives samples selected by a mask inside a branch, loop or nested tf.function")
+        current.replica.warn(
+            "a loss receives samples selected by a mask inside a branch, loop or nested tf.function"
+        )
     return can
 
 
 @contextlib.contextmanager
 def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
-    """Tells a loss that a mask has filtered its samples, so that its mean is weighted by how many remain."""
+    """Tells a loss that a mask has filtered its samples, so that its mean is weighted by how many
+    remain.
+    """
     loss_state.filtered = samples
     try:
         yield
@@ -138,7 +179,12 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
     """Wraps `Loss.__call__` to receive the global batch where it needs it."""
 
     @functools.wraps(original)
-    def call(self: keras.losses.Loss, y_true: tf.Tensor, y_pred: tf.Tensor, sample_weight: tf.Tensor | None = None) -> tf.Tensor:
+    def call(
+        self: keras.losses.Loss,
+        y_true: tf.Tensor,
+        y_pred: tf.Tensor,
+        sample_weight: tf.Tensor | None = None,
+    ) -> tf.Tensor:
         reduction = _reduction(self)
         if reduction == "none" or not in_replica():
             return original(self, y_true, y_pred, sample_weight)
@@ -155,7 +201,11 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
                 found = tf.reduce_sum(found)
             if filtered is not None and reduction != "sum" and not loss_state.has_divisor:
                 found *= relative_weight(tf.cast(tf.shape(filtered)[0], found.dtype))
-            return tf.math.divide_no_nan(found, tf.cast(share, found.dtype)) if averages and reduction == "sum" else found
+            return (
+                tf.math.divide_no_nan(found, tf.cast(share, found.dtype))
+                if averages and reduction == "sum"
+                else found
+            )
         return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, sample_weight))
 
     call.tfdist_wraps = original  # type: ignore[attr-defined]
@@ -164,7 +214,9 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 
 @contextlib.contextmanager
 def _allowing_means(loss: keras.losses.Loss, allows: bool) -> Iterator[None]:
-    """Lifts Keras 2's ban on mean reductions in a custom step, where they would otherwise count once per replica."""
+    """Lifts Keras 2's ban on mean reductions in a custom step, where they would otherwise count
+    once per replica.
+    """
     before = getattr(loss, "_allow_sum_over_batch_size", None)
     if before is not None:
         loss._allow_sum_over_batch_size = before or allows

@@ -28,23 +28,38 @@ from tfdist.dataflow import sizes
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Form
 from tfdist.integration.losses.additive import is_additive
-from tfdist.step.replicas import as_one_process, compares_samples, corrector, current_step, in_replica, step_context
+from tfdist.step.replicas import (
+    as_one_process,
+    compares_samples,
+    corrector,
+    current_step,
+    in_replica,
+    step_context,
+)
 
 Update = Callable[..., object]
 _thread = threading.local()  # flags of a replica, which is a thread
-# The proof traces a metric's update once more, which each replica and each retraced step would repeat.
+# The proof traces a metric's update once more, which each replica and each retraced step would
+# repeat.
 _is_additive: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
 
 
-@patch("Metric state is summed over replicas, which is right only for sums over samples; Keras has no hook around updates.")
+@patch(
+    "Metric state is summed over replicas, which is right only for sums over samples; Keras has "
+    "no hook around updates."
+)
 def patch_metrics(patch: Patch) -> None:
     """Wraps `update_state` of all metric classes, also of those that are defined later."""
     base = keras.metrics.Metric
-    patch.set(keras.metrics.Mean, "update_state", _weighting_scalars(keras.metrics.Mean.update_state))
+    patch.set(
+        keras.metrics.Mean, "update_state", _weighting_scalars(keras.metrics.Mean.update_state)
+    )
     inherited = vars(base).get("__init_subclass__")
 
     def patch_subclass(cls: type, /, **kwargs: object) -> None:
-        (inherited.__get__(None, cls) if inherited else super(base, cls).__init_subclass__)(**kwargs)
+        (inherited.__get__(None, cls) if inherited else super(base, cls).__init_subclass__)(
+            **kwargs
+        )
         _patch_class(cls)
 
     patch.set(base, "__init_subclass__", classmethod(patch_subclass))
@@ -73,20 +88,28 @@ def _flag(name: str) -> Iterator[None]:
 
 
 def following_outputs(call: Update) -> Update:
-    """Marks Keras 3's compiled loss, in which the only means that are updated are the per-output losses."""
+    """Marks Keras 3's compiled loss, in which the only means that are updated are the per-output
+    losses.
+    """
     return _flag("follows_outputs")(call)
 
 
 def _weighting_scalars(original: Update) -> Update:
-    """Wraps `Mean.update_state` to weight a scalar by the replica's share, instead of counting it once per replica."""
+    """Wraps `Mean.update_state` to weight a scalar by the replica's share, instead of counting it
+    once per replica.
+    """
 
     @functools.wraps(original)
-    def update_state(self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None) -> object:
+    def update_state(
+        self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None
+    ) -> object:
         if in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
             if getattr(_thread, "follows_outputs", False):
                 # Keras counts samples only if the batch size is static.
                 count = step_context().sample_count()
-                sample_weight = tf.where(count < 0, step_context().batch_share(), tf.cast(count, tf.float32))
+                sample_weight = tf.where(
+                    count < 0, step_context().batch_share(), tf.cast(count, tf.float32)
+                )
             elif sample_weight is None:
                 share = step_context().batch_share()
                 sample_weight = [share] * len(values) if isinstance(values, list | tuple) else share
@@ -106,7 +129,11 @@ def _distributing(original: Update) -> Update:
         if function is not original and not tf.executing_eagerly():
             status = type(status)(type(status.status).ENABLED)
         converted = autograph.tf_convert(function, status, convert_by_default=False)
-        if getattr(_thread, "is_updating", False) or not in_replica() or step_context().step is None:
+        if (
+            getattr(_thread, "is_updating", False)
+            or not in_replica()
+            or step_context().step is None
+        ):
             return converted(self, *args, **kwargs)
         with _flag("is_updating"):
             return _update(self, functools.partial(converted, self), args, kwargs)
@@ -118,26 +145,39 @@ def _distributing(original: Update) -> Update:
     return update_state
 
 
-def _update(metric: keras.metrics.Metric, update: Update, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+def _update(
+    metric: keras.metrics.Metric,
+    update: Update,
+    args: tuple[object, ...],
+    kwargs: dict[str, object],
+) -> object:
     current, is_builtin = corrector(), _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
-        # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken for the replica's part.
-        if current is not None and (isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()):
+        # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken
+        # for the replica's part.
+        if current is not None and (
+            isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()
+        ):
             args, kwargs = _parts(current, metric, *args, **kwargs), {}
         with using(None):
             return update(*args, **kwargs)
     given = _Arguments(current, args, kwargs)
     samples = given.tensors(given.samples)
-    compares = is_builtin and compares_samples(metric, samples[:2][-1].shape.rank if samples else None)
+    compares = is_builtin and compares_samples(
+        metric, samples[:2][-1].shape.rank if samples else None
+    )
     with using(None):
-        if (is_builtin and not compares and (samples or not given.is_changed)) or (not samples and current is None):
+        if (is_builtin and not compares and (samples or not given.is_changed)) or (
+            not samples and current is None
+        ):
             return given.call(update, samples)
         if _adds_sums(metric, update, given):
             with as_one_process():
                 return given.call(update, samples)
         if not step_context().can_communicate():
             step_context().warn(
-                f"the metric {metric.name!r} is updated inside a branch, loop or nested tf.function, by each replica"
+                f"the metric {metric.name!r} is updated inside a branch, loop or nested "
+                "tf.function, by each replica"
             )
             return given.call(update, samples)
         _update_once(update, given)
@@ -145,29 +185,49 @@ def _update(metric: keras.metrics.Metric, update: Update, args: tuple[object, ..
 
 
 def _is_builtin(metric: keras.metrics.Metric) -> bool:
-    """Whether Keras wrote all of a metric, and it was created under the strategy, so that its state is summed."""
+    """Whether Keras wrote all of a metric, and it was created under the strategy, so that its state
+    is summed.
+    """
     function = getattr(metric, "_fn", None)
-    is_plain = function is None or (inspect.isfunction(function) and is_library_module(function.__module__))
-    is_distributed = all(isinstance(unwrap(variable), tf.distribute.DistributedValues) for variable in metric.variables)
+    is_plain = function is None or (
+        inspect.isfunction(function) and is_library_module(function.__module__)
+    )
+    is_distributed = all(
+        isinstance(unwrap(variable), tf.distribute.DistributedValues)
+        for variable in metric.variables
+    )
     return is_plain and is_distributed and not user_classes(metric)
 
 
-def _parts(current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None) -> tuple[object, object]:
+def _parts(
+    current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None
+) -> tuple[object, object]:
     """The value and weight that one replica contributes to a `Mean` or `Sum`."""
     if isinstance(values, tf.RaggedTensor | tf.SparseTensor):
         return values, sample_weight
-    tensor = tf.cast(unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64)
+    tensor = tf.cast(
+        unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64
+    )
     value, is_mean = current.for_average(tensor), isinstance(metric, keras.metrics.Mean)
-    # A constant may have been computed from this replica's samples where Python sees their values or their number.
+    # A constant may have been computed from this replica's samples where Python sees their values
+    # or their number.
     may_be_local = current.replica.has_static_sizes and value.dependence.is_constant
     if value.dependence.form is Form.SAMPLES or (may_be_local and tensor.shape.rank):
-        weight = current.exact(sample_weight).tensor if isinstance(sample_weight, tf.Tensor) else sample_weight
+        weight = (
+            current.exact(sample_weight).tensor
+            if isinstance(sample_weight, tf.Tensor)
+            else sample_weight
+        )
         return values if value.tensor is tensor else value.tensor, weight
     if not is_mean:
         if may_be_local:
-            current.replica.warn(f"the metric {metric.name!r} is given a Python number, which each replica adds")
+            current.replica.warn(
+                f"the metric {metric.name!r} is given a Python number, which each replica adds"
+            )
             return values, sample_weight
-        return current.convert(tensor, lambda value: current.as_degree(value, 1)).tensor, sample_weight
+        return current.convert(
+            tensor, lambda value: current.as_degree(value, 1)
+        ).tensor, sample_weight
     if sample_weight is None:
         return value.tensor, current.replica.share if tensor.shape.rank else None
     weight = tf.convert_to_tensor(unwrap(sample_weight))
@@ -175,7 +235,9 @@ def _parts(current: Corrector, metric: keras.metrics.Metric, values: object, sam
     found = sizes.as_number(found) if found.form is Form.SIZE else found
     if found.form is Form.SHARED and (found.degree == 1 or current.replica.has_static_sizes):
         return value.tensor, weight  # the number of samples
-    weight = current.convert(tf.cast(weight, tensor.dtype), lambda value: current.as_degree(value, 1)).tensor
+    weight = current.convert(
+        tf.cast(weight, tensor.dtype), lambda value: current.as_degree(value, 1)
+    ).tensor
     return value.tensor if found.form is Form.SHARED else current.exact(tensor).tensor, weight
 
 
@@ -188,16 +250,26 @@ class _Arguments:
         is_changed: Whether some were rebuilt.
     """
 
-    def __init__(self, current: Corrector | None, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    def __init__(
+        self, current: Corrector | None, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
         self._structure, self.is_changed = (args, kwargs), False
         flat = tf.nest.flatten(self._structure)
-        self.values = [tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each for each in flat]
-        masks = {index: getattr(each, "_keras_mask", None) for index, each in enumerate(self.values)}
+        self.values = [
+            tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each
+            for each in flat
+        ]
+        masks = {
+            index: getattr(each, "_keras_mask", None) for index, each in enumerate(self.values)
+        }
         self._masked = [index for index, mask in masks.items() if mask is not None]
         self.values += [masks[index] for index in self._masked]
         self.samples = []
         for index, given in enumerate(self.values):
-            has_samples = isinstance(given, tf.Tensor | tf.RaggedTensor | tf.SparseTensor) and given.shape.rank != 0
+            has_samples = (
+                isinstance(given, tf.Tensor | tf.RaggedTensor | tf.SparseTensor)
+                and given.shape.rank != 0
+            )
             if current is not None and isinstance(given, tf.Tensor):
                 value = current.exact(given)
                 self.values[index], is_changed = value.tensor, value.tensor is not given
@@ -210,10 +282,14 @@ class _Arguments:
     def tensors(self, indices: list[int]) -> list[tf.Tensor]:
         return [self.values[index] for index in indices]
 
-    def call(self, update: Update, tensors: list[tf.Tensor], indices: list[int] | None = None) -> object:
+    def call(
+        self, update: Update, tensors: list[tf.Tensor], indices: list[int] | None = None
+    ) -> object:
         """Calls `update` with other tensors at some indices, by default at those of the samples."""
         values = list(self.values)
-        for index, tensor in zip(self.samples if indices is None else indices, tensors, strict=True):
+        for index, tensor in zip(
+            self.samples if indices is None else indices, tensors, strict=True
+        ):
             values[index] = tensor
         count = len(values) - len(self._masked)
         for index, mask in zip(self._masked, values[count:], strict=True):
@@ -224,25 +300,45 @@ class _Arguments:
 
 def _adds_sums(metric: keras.metrics.Metric, update: Update, given: _Arguments) -> bool:
     samples = given.tensors(given.samples)
-    if tf.executing_eagerly() or not samples or not all(isinstance(each, tf.Tensor) and each.shape.rank for each in samples):
+    if (
+        tf.executing_eagerly()
+        or not samples
+        or not all(isinstance(each, tf.Tensor) and each.shape.rank for each in samples)
+    ):
         return False
     if metric not in _is_additive:
         with as_one_process(), current_step().having(shards=None, written={}, assigned_weights={}):
-            _is_additive[metric] = is_additive(lambda *tensors: given.call(update, list(tensors)), samples)
+            _is_additive[metric] = is_additive(
+                lambda *tensors: given.call(update, list(tensors)), samples
+            )
     return _is_additive[metric]
 
 
 def _update_once(update: Update, given: _Arguments) -> None:
-    """Updates a metric outside of the replicas, where its variables behave as those of one process."""
-    indices = [index for index, each in enumerate(given.values) if isinstance(each, tf.Tensor) or index in given.samples]
+    """Updates a metric outside of the replicas, where its variables behave as those of one
+    process.
+    """
+    indices = [
+        index
+        for index, each in enumerate(given.values)
+        if isinstance(each, tf.Tensor) or index in given.samples
+    ]
 
     def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> None:
         pairs = zip(indices, map(strategy.experimental_local_results, values), strict=True)
         gathered = [
-            strategy.extended.group.all_gather_samples(copies) if index in given.samples else copies[0] for index, copies in pairs
+            strategy.extended.group.all_gather_samples(copies)
+            if index in given.samples
+            else copies[0]
+            for index, copies in pairs
         ]
         with as_one_process():
             given.call(update, gathered, indices)
 
-    own = [step_context().drop_dummy(given.values[index]) if index in given.samples else given.values[index] for index in indices]
+    own = [
+        step_context().drop_dummy(given.values[index])
+        if index in given.samples
+        else given.values[index]
+        for index in indices
+    ]
     tf.distribute.get_replica_context().merge_call(merged, args=tuple(own))

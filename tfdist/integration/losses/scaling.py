@@ -20,7 +20,8 @@ from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
 from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
 
-loss_state = threading.local()  # passes facts around Keras's code within a replica, which is a thread
+# Passes facts around Keras's code within a replica, which is a thread.
+loss_state = threading.local()
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
@@ -32,9 +33,14 @@ def relative_weight(divisor: tf.Tensor) -> tf.Tensor:
     return tf.stop_gradient(tf.math.divide_no_nan(divisor, total * share))
 
 
-@patch("Keras's reductions divide by the number of replicas, which is wrong for unequal shards, masks and sample weights.")
+@patch(
+    "Keras's reductions divide by the number of replicas, which is wrong for unequal shards, "
+    "masks and sample weights."
+)
 def patch_loss_reductions(patch: Patch) -> None:
-    """Weights each replica's loss by its share of the samples, of the mask or of the sample weights."""
+    """Weights each replica's loss by its share of the samples, of the mask or of the sample
+    weights.
+    """
     _patch_keras_3(patch) if KERAS_3 else _patch_keras_2(patch)
 
 
@@ -42,7 +48,11 @@ def _patch_keras_3(patch: Patch) -> None:
     patch.set(keras.layers.Layer, "_losses", _PerReplicaLosses())
     compiled = keras_module("src.trainers.compile_utils").CompileLoss
     patch.set(compiled, "call", following_outputs(compiled.call))
-    patch.set(keras.Model, "_aggregate_additional_loss", _summing_samples(keras.Model._aggregate_additional_loss))
+    patch.set(
+        keras.Model,
+        "_aggregate_additional_loss",
+        _summing_samples(keras.Model._aggregate_additional_loss),
+    )
     losses = sys.modules[keras.losses.Loss.__module__]
     reduce = losses.reduce_weighted_values
 
@@ -62,8 +72,16 @@ def _patch_keras_3(patch: Patch) -> None:
         return loss * relative_weight(tf.reduce_sum(tf.cast(weights, loss.dtype)))
 
     patch.set(losses, "reduce_weighted_values", reduce_weighted_values)
-    patch.set(losses, "scale_loss_for_distribution", _by_share(losses.scale_loss_for_distribution, operator.mul))
-    patch.set(losses, "unscale_loss_for_distribution", _by_share(losses.unscale_loss_for_distribution, tf.math.divide_no_nan))
+    patch.set(
+        losses,
+        "scale_loss_for_distribution",
+        _by_share(losses.scale_loss_for_distribution, operator.mul),
+    )
+    patch.set(
+        losses,
+        "unscale_loss_for_distribution",
+        _by_share(losses.unscale_loss_for_distribution, tf.math.divide_no_nan),
+    )
 
 
 def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -74,8 +92,11 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
         found, shape = aggregate(self, loss), tf.convert_to_tensor(loss).shape
         if not shape.rank or not in_replica() or corrector() is not None:
             return found
-        # A regularizer may return one value per weight, with the batch size as its length; it depends on variables only.
-        is_per_sample = shape[1:].num_elements() == 1 if tf.executing_eagerly() else depends_on_samples(loss)
+        # A regularizer may return one value per weight, with the batch size as its length; it
+        # depends on variables only.
+        is_per_sample = (
+            shape[1:].num_elements() == 1 if tf.executing_eagerly() else depends_on_samples(loss)
+        )
         return found * tf.cast(factor_of_samples(loss), found.dtype) if is_per_sample else found
 
     return aggregate_samples
@@ -84,11 +105,16 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
 class _PerReplicaLosses:
     """Replaces the list `Layer._losses` of Keras 3 by one list per replica.
 
-    Replicas are threads that take turns. While one waits in a collective, the next would clear its losses and leave its own.
+    Replicas are threads that take turns. While one waits in a collective, the next would clear its
+    losses and leave its own.
     """
 
     def __get__(self, layer: keras.layers.Layer, owner: object = None) -> object:
-        return self if layer is None else vars(layer).setdefault("tfdist_losses", {}).setdefault(self._replica(), [])
+        return (
+            self
+            if layer is None
+            else vars(layer).setdefault("tfdist_losses", {}).setdefault(self._replica(), [])
+        )
 
     def __set__(self, layer: keras.layers.Layer, losses: Iterable[tf.Tensor]) -> None:
         vars(layer).setdefault("_losses", [])  # what the layer uses once the patch is undone
@@ -103,17 +129,25 @@ def _patch_keras_2(patch: Patch) -> None:
     utils = sys.modules[keras.losses.Loss.__module__].losses_utils
     apply_valid_mask = utils.apply_valid_mask
 
-    def apply(losses: tf.Tensor, sample_weight: tf.Tensor, mask: tf.Tensor, reduction: str) -> tf.Tensor:
+    def apply(
+        losses: tf.Tensor, sample_weight: tf.Tensor, mask: tf.Tensor, reduction: str
+    ) -> tf.Tensor:
         weights = apply_valid_mask(losses, sample_weight, mask, reduction)
         if mask is None or reduction != "sum_over_batch_size" or not in_replica():
             return weights
         return weights * relative_weight(tf.reduce_sum(tf.cast(mask, weights.dtype)))
 
     patch.set(utils, "apply_valid_mask", apply)
-    patch.set(utils, "scale_loss_for_distribution", _by_share(utils.scale_loss_for_distribution, operator.mul))
+    patch.set(
+        utils,
+        "scale_loss_for_distribution",
+        _by_share(utils.scale_loss_for_distribution, operator.mul),
+    )
 
 
-def _by_share(original: Callable[..., tf.Tensor], scale: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
+def _by_share(
+    original: Callable[..., tf.Tensor], scale: Callable[..., tf.Tensor]
+) -> Callable[..., tf.Tensor]:
     """Scales a loss by the replica's share of the batch, where Keras assumes equal shards."""
 
     def by_share(loss: tf.Tensor) -> tf.Tensor:
@@ -134,38 +168,55 @@ def _by_share(original: Callable[..., tf.Tensor], scale: Callable[..., tf.Tensor
     return by_share
 
 
-@patch("Without `global_batch_size`, `tf.nn.compute_average_loss` assumes that all shards are equal in size.")
+@patch(
+    "Without `global_batch_size`, `tf.nn.compute_average_loss` assumes that all shards are equal "
+    "in size."
+)
 def patch_average_loss(patch: Patch) -> None:
     """Weights all samples of the global batch equally."""
     original = tf.nn.compute_average_loss
 
     @functools.wraps(original)
     def compute_average_loss(
-        per_example_loss: tf.Tensor, sample_weight: tf.Tensor | None = None, global_batch_size: tf.Tensor | None = None
+        per_example_loss: tf.Tensor,
+        sample_weight: tf.Tensor | None = None,
+        global_batch_size: tf.Tensor | None = None,
     ) -> tf.Tensor:
         current = corrector()
         if current is not None and global_batch_size is not None:
             if not tf.is_tensor(global_batch_size):
-                label(global_batch_size := tf.constant(global_batch_size), Dependence())  # it is no local batch size
+                # It is no local batch size.
+                label(global_batch_size := tf.constant(global_batch_size), Dependence())
             found = original(per_example_loss, sample_weight, global_batch_size)
             given = current.peek(tf.convert_to_tensor(per_example_loss))
-            if given.is_invariant or given.doubt:  # such as a generator's samples, which each replica has drawn
+            # Such as a generator's samples, which each replica has drawn.
+            if given.is_invariant or given.doubt:
                 label(found, Dependence(Form.PARTIAL, degree=1))
             return found
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
         label(one := tf.constant(1), Dependence())  # not a factor of the user's
         total = original(per_example_loss, sample_weight, one)
-        share = tf.cast(one if step_context().averages or in_stage() else step_context().batch_share(), total.dtype)
+        share = tf.cast(
+            one if step_context().averages or in_stage() else step_context().batch_share(),
+            total.dtype,
+        )
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
-        if current and current.replica.has_static_sizes and not current.peek(tf.convert_to_tensor(per_example_loss)).is_invariant:
+        if (
+            current
+            and current.replica.has_static_sizes
+            and not current.peek(tf.convert_to_tensor(per_example_loss)).is_invariant
+        ):
             label(count, Dependence(degree=1))
         return total * tf.math.divide_no_nan(share, count)
 
     patch.set(tf.nn, "compute_average_loss", compute_average_loss)
 
 
-@patch("`tf.nn.scale_regularization_loss` divides by the number of replicas, but a pipeline weights its layers' losses itself.")
+@patch(
+    "`tf.nn.scale_regularization_loss` divides by the number of replicas, but a pipeline weights "
+    "its layers' losses itself."
+)
 def patch_regularization_loss(patch: Patch) -> None:
     """Leaves the loss of a stage's layer undivided."""
     original = tf.nn.scale_regularization_loss

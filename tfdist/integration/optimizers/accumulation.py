@@ -18,8 +18,12 @@ from tfdist.state.training_state import reduces_every_batch
 from tfdist.step.runner import runner_of
 
 UpdateCheck = Callable[[list[Gradient], list[tf.Variable], Callable[[list[Gradient]], None]], None]
-"""Reduces the gradients of some variables, and passes them to a step or skips it; called in each replica."""
-_check: contextvars.ContextVar[UpdateCheck | None] = contextvars.ContextVar("tfdist_update_check", default=None)
+"""Reduces the gradients of some variables, and passes them to a step or skips it; called in each
+replica.
+"""
+_check: contextvars.ContextVar[UpdateCheck | None] = contextvars.ContextVar(
+    "tfdist_update_check", default=None
+)
 
 
 @contextlib.contextmanager
@@ -32,8 +36,12 @@ def checking_updates(check: UpdateCheck) -> Iterator[None]:
         _check.reset(token)
 
 
-def accumulates_reduced(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> bool:
-    """Whether each batch's gradients must be all-reduced before this optimizer accumulates them, as in an elastic job."""
+def accumulates_reduced(
+    optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy
+) -> bool:
+    """Whether each batch's gradients must be all-reduced before this optimizer accumulates them, as
+    in an elastic job.
+    """
     if not is_ours(strategy):
         return False
     runner = runner_of(strategy)
@@ -49,10 +57,12 @@ def accumulate(
     *,
     are_reduced: bool = False,
 ) -> None:
-    """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets them; called in each replica.
+    """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets
+    them; called in each replica.
 
-    `next_batch` is called once, across replicas, and returns whether a step is due and of how many batches. If the gradients
-    `are_reduced`, the accumulators stay replicated. `step` is told whether the means are reduced.
+    `next_batch` is called once, across replicas, and returns whether a step is due and of how many
+    batches. If the gradients `are_reduced`, the accumulators stay replicated. `step` is told
+    whether the means are reduced.
     """
     check = _check.get()
     if not are_reduced:
@@ -63,7 +73,10 @@ def accumulate(
             total.assign_add(tf.cast(tf.convert_to_tensor(value), total.dtype))
 
     def finish(values: list[Gradient], batches: tf.Tensor) -> None:
-        means = [(tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype) for s, v in zip(accumulators, values, strict=True)]
+        means = [
+            (tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype)
+            for s, v in zip(accumulators, values, strict=True)
+        ]
         if check is None:
             step(means, are_reduced)
         else:
@@ -71,16 +84,19 @@ def accumulate(
         for total in accumulators:
             total.assign(tf.zeros_like(total))
 
-    # A tf.cond around a collective must be outside of the replicas: each would wait for the others in its own branch.
+    # A tf.cond around a collective must be outside of the replicas: each would wait for the others
+    # in its own branch.
     def choose(distribution: tf.distribute.Strategy, values: list[Gradient]) -> None:
         if not are_reduced:
-            values = runner_of(distribution).context.for_accumulation(values)  # some layers give NaN on an empty shard
+            # Some layers give NaN on an empty shard.
+            values = runner_of(distribution).context.for_accumulation(values)
         with after_batch(values):
             is_last, batches = next_batch()
         each = distribution.extended.call_for_each_replica
 
         def take_step() -> tf.Tensor:
-            # Entered once, not per replica: the last thread to leave would restore the flag that another had set.
+            # Entered once, not per replica: the last thread to leave would restore the flag that
+            # another had set.
             with runner_of(distribution).context.accumulated():
                 each(finish, args=(values, batches))
             return tf.zeros([])  # both branches must return the same structure
@@ -95,9 +111,14 @@ def accumulate(
 
 
 def accumulate_in_keras(
-    optimizer: keras.optimizers.Optimizer, gradients: list[Gradient], variables: list[keras.Variable], before: Callable[..., None]
+    optimizer: keras.optimizers.Optimizer,
+    gradients: list[Gradient],
+    variables: list[keras.Variable],
+    before: Callable[..., None],
 ) -> None:
-    """Keras's own accumulation, on Keras's own variables; `before(optimizer, means, variables, step)` must take the step."""
+    """Keras's own accumulation, on Keras's own variables;
+    `before(optimizer, means, variables, step)` must take the step.
+    """
     steps = optimizer.gradient_accumulation_steps
 
     def step(means: list[Gradient]) -> None:
@@ -109,14 +130,18 @@ def accumulate_in_keras(
         with given_reduced(optimizer) if are_reduced else contextlib.nullcontext():
             before(optimizer, means, variables, step)
 
-    accumulators = [optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value for variable in variables]
+    accumulators = [
+        optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value
+        for variable in variables
+    ]
     accumulate(
         gradients,
         variables,
         accumulators,
         lambda: ((optimizer._iterations + 1) % steps == 0, steps),
         update,
-        are_reduced=is_given_reduced(optimizer) and accumulates_reduced(optimizer, tf.distribute.get_strategy()),
+        are_reduced=is_given_reduced(optimizer)
+        and accumulates_reduced(optimizer, tf.distribute.get_strategy()),
     )
     if optimizer.use_ema:
         optimizer._update_model_variables_moving_average(optimizer._trainable_variables)

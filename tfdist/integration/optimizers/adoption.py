@@ -20,7 +20,8 @@ from tfdist.errors import UnsupportedError
 def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
     """Moves an optimizer, and those inside it, to a strategy in whose scope they were not created.
 
-    TensorFlow refuses such an optimizer (Keras 2 only with `use_ema`), but passing it to `compile` in the scope shows the intent.
+    TensorFlow refuses such an optimizer (Keras 2 only with `use_ema`), but passing it to `compile`
+    in the scope shows the intent.
     """
     for each in nested(optimizer):
         if getattr(each, "_distribution_strategy", strategy) is not strategy:
@@ -30,8 +31,8 @@ def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
 def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
     if optimizer.built if KERAS_3 else getattr(optimizer, "_built", False):
         raise UnsupportedError(
-            "This optimizer was built outside of the strategy's scope, so its state is not distributed. Create a new one for "
-            "this strategy.",
+            "This optimizer was built outside of the strategy's scope, so its state is not "
+            "distributed. Create a new one for this strategy.",
             optimizer=type(optimizer).__name__,
         )
     if KERAS_3:
@@ -43,14 +44,21 @@ def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
 
 def is_horovod_optimizer(optimizer: keras.optimizers.Optimizer) -> bool:
     """Whether this optimizer, or one inside it, is Horovod's `DistributedOptimizer`."""
-    return any(hasattr(o, "_allreduce_grads") or type(o).__module__.startswith("horovod") for o in nested(optimizer))
+    return any(
+        hasattr(o, "_allreduce_grads") or type(o).__module__.startswith("horovod")
+        for o in nested(optimizer)
+    )
 
 
 def make_replica_safe(optimizer: keras.optimizers.Optimizer) -> None:
-    """Makes tensorflow-addons' MultiOptimizer thread-safe: replicas would overwrite the gradients in its attributes."""
+    """Makes tensorflow-addons' MultiOptimizer thread-safe: replicas would overwrite the gradients
+    in its attributes.
+    """
     if type(optimizer).__name__ == "MultiOptimizer" and hasattr(optimizer, "optimizer_specs"):
         specs = optimizer.optimizer_specs
-        optimizer.optimizer_specs = [spec if isinstance(spec, _ReplicaSpec) else _ReplicaSpec(spec) for spec in specs]
+        optimizer.optimizer_specs = [
+            spec if isinstance(spec, _ReplicaSpec) else _ReplicaSpec(spec) for spec in specs
+        ]
 
 
 class _ReplicaSpec(dict[str, object]):
@@ -70,13 +78,20 @@ class _ReplicaSpec(dict[str, object]):
         return self._own.gv if key == "gv" else super().__getitem__(key)
 
 
-@patch("Keras 2's Nadam counts its schedule in a Python number, so the copies of a weight diverge under any strategy.")
+@patch(
+    "Keras 2's Nadam counts its schedule in a Python number, so the copies of a weight diverge "
+    "under any strategy."
+)
 def patch_nadam(patch: Patch) -> None:
-    """Gives each device's copy of a weight the same counter, and its own device's copy of the schedule."""
+    """Gives each device's copy of a weight the same counter, and its own device's copy of the
+    schedule.
+    """
     update = keras.optimizers.Nadam.update_step
 
     @functools.wraps(update)
-    def update_step(self: keras.optimizers.Optimizer, gradient: Gradient, variable: tf.Variable) -> None:
+    def update_step(
+        self: keras.optimizers.Optimizer, gradient: Gradient, variable: tf.Variable
+    ) -> None:
         product, attributes = self._u_product, vars(self)
         devices = [each.device for each in getattr(product, "values", ())]
         if not devices:
@@ -96,15 +111,22 @@ def patch_nadam(patch: Patch) -> None:
     patch.set(keras.optimizers.Nadam, "update_step", update_step)
 
 
-@patch("`assign_add` copies a buffer that a rollback snapshot still holds; `assign(variable + value)` reuses that of `value`.")
+@patch(
+    "`assign_add` copies a buffer that a rollback snapshot still holds; `assign(variable + "
+    "value)` reuses that of `value`."
+)
 def patch_out_of_place_updates(patch: Patch) -> None:
-    """Makes Keras 3's optimizers update out of place, so that a snapshot can hold the old values without a copy."""
+    """Makes Keras 3's optimizers update out of place, so that a snapshot can hold the old values
+    without a copy.
+    """
     optimizer = keras.optimizers.Optimizer
     patch.set(optimizer, "assign_add", _assigning(optimizer.assign_add, operator.add))
     patch.set(optimizer, "assign_sub", _assigning(optimizer.assign_sub, operator.sub))
 
 
-def _assigning(original: Callable[..., None], combine: Callable[..., tf.Tensor]) -> Callable[..., None]:
+def _assigning(
+    original: Callable[..., None], combine: Callable[..., tf.Tensor]
+) -> Callable[..., None]:
     @functools.wraps(original)
     def change(self: keras.optimizers.Optimizer, variable: tf.Variable, value: Gradient) -> None:
         if isinstance(value, tf.IndexedSlices):

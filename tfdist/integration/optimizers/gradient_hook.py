@@ -21,33 +21,51 @@ def _step_method() -> str:
 
 
 def hook_gradients(
-    optimizer: keras.optimizers.Optimizer, noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor], owner: object
+    optimizer: keras.optimizers.Optimizer,
+    noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor],
+    owner: object,
 ) -> None:
     """Adds noise to each reduced gradient, after clipping; call it before the step is traced.
 
-    `noise(index, gradient, iterations)` must return the same on all replicas. `owner` is what `owner_of_hook` returns.
+    `noise(index, gradient, iterations)` must return the same on all replicas. `owner` is what
+    `owner_of_hook` returns.
     """
     for inner in leaves(optimizer):
         if not hasattr(inner, _step_method()):
             raise UnsupportedError(
-                "Gradient noise does not support a legacy optimizer; use one of keras.optimizers.", optimizer=type(inner).__name__
+                "Gradient noise does not support a legacy optimizer; use one of keras.optimizers.",
+                optimizer=type(inner).__name__,
             )
         _hook(inner, noise, owner)
 
 
-def _hook(inner: keras.optimizers.Optimizer, noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor], owner: object) -> None:
+def _hook(
+    inner: keras.optimizers.Optimizer,
+    noise: Callable[[int, tf.Tensor, tf.Variable], tf.Tensor],
+    owner: object,
+) -> None:
     original = getattr(inner, _step_method())
 
     def add(gradients: Sequence[Gradient]) -> list[tf.Tensor]:
-        # Keras 3, and optimizers that reduce by themselves, have not reduced yet: each replica adds its share.
-        is_reduced = is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
+        # Keras 3, and optimizers that reduce by themselves, have not reduced yet: each replica adds
+        # its share.
+        is_reduced = (
+            is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
+        )
         share = 1.0 if is_reduced else _share()
         step, dense = unwrap(inner.iterations), [tf.convert_to_tensor(each) for each in gradients]
-        return [each + noise(index, each, step) * tf.cast(share, each.dtype) for index, each in enumerate(dense)]
+        return [
+            each + noise(index, each, step) * tf.cast(share, each.dtype)
+            for index, each in enumerate(dense)
+        ]
 
     if KERAS_3:
 
-        def step(grads: Sequence[Gradient], trainable_variables: list[keras.Variable], learning_rate: tf.Tensor) -> object:
+        def step(
+            grads: Sequence[Gradient],
+            trainable_variables: list[keras.Variable],
+            learning_rate: tf.Tensor,
+        ) -> object:
             return original(add(grads), trainable_variables, learning_rate)
     else:
 
@@ -60,10 +78,13 @@ def _hook(inner: keras.optimizers.Optimizer, noise: Callable[[int, tf.Tensor, tf
 
 
 def _share() -> tf.Tensor | float:
-    """The factor by which a value that is equal on all replicas survives their reduction unchanged."""
+    """The factor by which a value that is equal on all replicas survives their reduction
+    unchanged.
+    """
     if not in_replica():
         return 1.0 / tf.distribute.get_strategy().num_replicas_in_sync
-    is_weighted = step_context().averages and not current_step().is_accumulated  # accumulated gradients are already weighted
+    # Accumulated gradients are already weighted.
+    is_weighted = step_context().averages and not current_step().is_accumulated
     return 1.0 if is_weighted else step_context().batch_share()
 
 

@@ -19,14 +19,17 @@ KerasLossScaleOptimizer: Any
 if KERAS_3:
     KerasLossScaleOptimizer = keras.optimizers.LossScaleOptimizer
 else:
-    KerasLossScaleOptimizer = keras_module("src.mixed_precision.loss_scale_optimizer").LossScaleOptimizerV3
+    KerasLossScaleOptimizer = keras_module(
+        "src.mixed_precision.loss_scale_optimizer"
+    ).LossScaleOptimizerV3
 
 
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
-    """Keras's `LossScaleOptimizer` with its variables, so that `compile` adds no second one and saved files stay compatible.
+    """Keras's `LossScaleOptimizer` with its variables, so that `compile` adds no second one and
+    saved files stay compatible.
 
-    A subclass defines `scaled_step(gradients, variables, summed=...)`, which takes or skips a step in each replica. It receives the
-    replica's scaled gradients, or if `summed` the reduced ones.
+    A subclass defines `scaled_step(gradients, variables, summed=...)`, which takes or skips a step
+    in each replica. It receives the replica's scaled gradients, or if `summed` the reduced ones.
     """
 
     if KERAS_3:
@@ -34,8 +37,9 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
         def scale_loss(self, loss: tf.Tensor) -> tf.Tensor:
             if not self.built and not tf.executing_eagerly() and current_call() is None:
                 raise UnsupportedStepError(
-                    "A step that is traced before the optimizer is built would keep the first loss scale forever. Call the model "
-                    "on a batch, then strategy.broadcast(model, optimizer), before the first step.",
+                    "A step that is traced before the optimizer is built would keep the first "
+                    "loss scale forever. Call the model on a batch, then "
+                    "strategy.broadcast(model, optimizer), before the first step.",
                     optimizer=type(self).__name__,
                     built=False,
                 )
@@ -60,38 +64,56 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
             return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
         return gradient / tf.cast(scale, gradient.dtype)
 
-    def _tf_apply(self, grads: Sequence[Gradient], trainable_variables: Sequence[tf.Variable] | None = None) -> None:
-        variables = self._trainable_variables if trainable_variables is None else trainable_variables
+    def _tf_apply(
+        self, grads: Sequence[Gradient], trainable_variables: Sequence[tf.Variable] | None = None
+    ) -> None:
+        variables = (
+            self._trainable_variables if trainable_variables is None else trainable_variables
+        )
         self._step(grads, variables, summed=False)
 
     if not KERAS_3:
 
-        def apply_gradients(self, grads_and_vars: Pairs, skip_gradients_aggregation: bool = False, **kwargs: object) -> None:
+        def apply_gradients(
+            self, grads_and_vars: Pairs, skip_gradients_aggregation: bool = False, **kwargs: object
+        ) -> None:
             gradients, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
-            summed = skip_gradients_aggregation or not kwargs.get("experimental_aggregate_gradients", True)
+            summed = skip_gradients_aggregation or not kwargs.get(
+                "experimental_aggregate_gradients", True
+            )
             self._step(gradients, variables, summed=summed)
 
     def apply_reduced(self, sums: Sequence[Gradient], variables: Sequence[tf.Variable]) -> None:
         """Takes a step with the reduced gradients of the scaled loss."""
         self._step(sums, variables, summed=True)
 
-    def _step(self, gradients: Sequence[Gradient], variables: Sequence[tf.Variable], *, summed: bool) -> None:
+    def _step(
+        self, gradients: Sequence[Gradient], variables: Sequence[tf.Variable], *, summed: bool
+    ) -> None:
         pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
         self.scaled_step([g for g, _ in pairs], [v for _, v in pairs], summed=summed)
 
 
-def scale_around(optimizer: keras.optimizers.Optimizer, others: Iterable[keras.optimizers.Optimizer]) -> tf.Variable | None:
-    """The loss scale variable of the optimizer among `others` that wraps this one; None if there is none."""
+def scale_around(
+    optimizer: keras.optimizers.Optimizer, others: Iterable[keras.optimizers.Optimizer]
+) -> tf.Variable | None:
+    """The loss scale variable of the optimizer among `others` that wraps this one; None if there is
+    none.
+    """
     scaling = (each for each in others if isinstance(each, KerasLossScaleOptimizer))
     around = next((each for each in scaling if any(one is optimizer for one in nested(each))), None)
     return None if around is None else _variable_of(around)
 
 
 def scale_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
-    """The loss scale variable of an optimizer, or of one inside it; None if the loss is not scaled."""
-    found = next((each for each in nested(optimizer) if isinstance(each, KerasLossScaleOptimizer)), None)
+    """The loss scale variable of an optimizer, or of one inside it; None if the loss is not
+    scaled.
+    """
+    found = next(
+        (each for each in nested(optimizer) if isinstance(each, KerasLossScaleOptimizer)), None
+    )
     return None if found is None else _variable_of(found)
 
 
@@ -109,7 +131,8 @@ def check_decision(optimizer: keras.optimizers.Optimizer) -> None:
     if is_keras_loss_scale(optimizer) and KERAS_3:
         inner = type(optimizer.inner_optimizer).__name__
         raise UnsupportedError(
-            "keras.optimizers.LossScaleOptimizer checks the gradients of the first replica only, so an infinity on another one "
-            f"would reach the weights. Use tfdist.mixed_precision.LossScaleOptimizer({inner}(...)).",
+            "keras.optimizers.LossScaleOptimizer checks the gradients of the first replica only, "
+            "so an infinity on another one would reach the weights. Use "
+            f"tfdist.mixed_precision.LossScaleOptimizer({inner}(...)).",
             optimizer=type(optimizer).__name__,
         )

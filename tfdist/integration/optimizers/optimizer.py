@@ -35,7 +35,12 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         ArgumentTypeError: If this version of Keras lacks an argument.
     """
 
-    def __init__(self, learning_rate: float | keras.optimizers.schedules.LearningRateSchedule, name: str, **kwargs: object) -> None:
+    def __init__(
+        self,
+        learning_rate: float | keras.optimizers.schedules.LearningRateSchedule,
+        name: str,
+        **kwargs: object,
+    ) -> None:
         _check_rate(learning_rate)
         if KERAS_3:
             super().__init__(learning_rate=learning_rate, name=name, **kwargs)
@@ -43,7 +48,8 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         for argument in _ONLY_KERAS_3:
             if kwargs.pop(argument, None) is not None:
                 raise ArgumentTypeError(
-                    f"Keras 2 has no `{argument}`; use tfdist.optimizers.GradientAccumulation({name}(...), steps) or "
+                    f"Keras 2 has no `{argument}`; use "
+                    f"tfdist.optimizers.GradientAccumulation({name}(...), steps) or "
                     f"tfdist.mixed_precision.LossScaleOptimizer({name}(...)).",
                     argument=argument,
                 )
@@ -67,7 +73,9 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
             setattr(self, flag, True)
             self.create_slots(list(variables))
 
-    def update_step(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor = None) -> None:
+    def update_step(
+        self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor = None
+    ) -> None:
         rate = self.learning_rate if learning_rate is None else learning_rate
         dtype = variable.dtype
         gradient = gradient if gradient.dtype == dtype else tf.cast(gradient, dtype)
@@ -82,7 +90,9 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     @property
     def has_decoupled_decay(self) -> bool:
-        """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in, which then owns `weight_decay`."""
+        """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in, which then owns
+        `weight_decay`.
+        """
         return hasattr(self, "_do_use_weight_decay")
 
     def _set_hyper(self, name: str, value: object) -> None:
@@ -97,7 +107,11 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         def _serialize_hyperparameter(self, hyperparameter: object) -> float | dict[str, object]:
-            value = getattr(self, f"_hyper_{hyperparameter}") if isinstance(hyperparameter, str) else hyperparameter
+            value = (
+                getattr(self, f"_hyper_{hyperparameter}")
+                if isinstance(hyperparameter, str)
+                else hyperparameter
+            )
             return super()._serialize_hyperparameter(value)
 
         def minimize(
@@ -109,17 +123,27 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
             tape: tf.GradientTape = None,
         ) -> object:
             if grad_loss is not None:
-                raise ArgumentTypeError("Keras 2.15 has no `grad_loss`; multiply the loss by it instead.", grad_loss=grad_loss)
+                raise ArgumentTypeError(
+                    "Keras 2.15 has no `grad_loss`; multiply the loss by it instead.",
+                    grad_loss=grad_loss,
+                )
             return super().minimize(loss, var_list, tape=tape)
 
         def _apply_weight_decay(self, variables: Sequence[tf.Variable]) -> None:
             super()._apply_weight_decay(variables)
             if self.has_decoupled_decay:
-                # The extension would decay each device's copy, which is not in its list of variables.
-                decayed = [variable for variable in variables if self._do_use_weight_decay(variable)]
-                tf.distribute.get_replica_context().merge_call(self._apply_decoupled_decay, args=(decayed,))
+                # The extension would decay each device's copy, which is not in its list of
+                # variables.
+                decayed = [
+                    variable for variable in variables if self._do_use_weight_decay(variable)
+                ]
+                tf.distribute.get_replica_context().merge_call(
+                    self._apply_decoupled_decay, args=(decayed,)
+                )
 
-        def _apply_decoupled_decay(self, distribution: tf.distribute.Strategy, variables: Sequence[tf.Variable]) -> None:
+        def _apply_decoupled_decay(
+            self, distribution: tf.distribute.Strategy, variables: Sequence[tf.Variable]
+        ) -> None:
             def decay(variable: tf.Variable) -> None:
                 variable.assign_sub(self._decayed_wd(variable.dtype) * variable)
 
@@ -150,7 +174,10 @@ class LocalOptimizer(Optimizer):
         return grads_and_vars
 
     def _backend_update_step(
-        self, grads: Sequence[Gradient], trainable_variables: Sequence[tf.Variable], learning_rate: tf.Tensor
+        self,
+        grads: Sequence[Gradient],
+        trainable_variables: Sequence[tf.Variable],
+        learning_rate: tf.Tensor,
     ) -> None:
         variables = list(trainable_variables)
 
@@ -165,8 +192,8 @@ class LocalOptimizer(Optimizer):
         gradients, variables = zip(*grads_and_vars, strict=True)
         if self.use_ema and self.ema_overwrite_frequency:
             raise UnsupportedError(
-                f"With Keras 2, {type(self).__name__} cannot overwrite weights with their average. Pass None: `fit` then "
-                "overwrites them when it ends.",
+                f"With Keras 2, {type(self).__name__} cannot overwrite weights with their "
+                "average. Pass None: `fit` then overwrites them when it ends.",
                 ema_overwrite_frequency=self.ema_overwrite_frequency,
             )
         self._backend_update_step(gradients, variables, None)
@@ -177,6 +204,11 @@ class LocalOptimizer(Optimizer):
 
 def _check_rate(learning_rate: object) -> None:
     if isinstance(learning_rate, int):  # Keras would create a variable of that type
-        raise InvalidArgumentError("`learning_rate` must be a float or a LearningRateSchedule.", learning_rate=learning_rate)
+        raise InvalidArgumentError(
+            "`learning_rate` must be a float or a LearningRateSchedule.",
+            learning_rate=learning_rate,
+        )
     if isinstance(learning_rate, float) and not learning_rate >= 0:
-        raise InvalidArgumentError("`learning_rate` must be 0 or more.", learning_rate=learning_rate)
+        raise InvalidArgumentError(
+            "`learning_rate` must be 0 or more.", learning_rate=learning_rate
+        )

@@ -20,27 +20,48 @@ from tfdist.step.components import Pairs
 from tfdist.step.runner import runner_of
 
 
-def all_reduce_gradients(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> list[Gradient]:
-    """All-reduces gradients; called in each replica. The variables tell a strategy that these are gradients."""
-    return list(tf.distribute.get_replica_context().merge_call(_all_reduce, args=(_pairs(gradients, variables),)))
+def all_reduce_gradients(
+    gradients: Sequence[Gradient], variables: Sequence[tf.Variable]
+) -> list[Gradient]:
+    """All-reduces gradients; called in each replica.
+
+    The variables tell a strategy that these are gradients.
+    """
+    return list(
+        tf.distribute.get_replica_context().merge_call(
+            _all_reduce, args=(_pairs(gradients, variables),)
+        )
+    )
 
 
-def reduce_to_owners(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> list[Gradient]:
+def reduce_to_owners(
+    gradients: Sequence[Gradient], variables: Sequence[tf.Variable]
+) -> list[Gradient]:
     """The same, with zeros for the variables that other ranks update."""
 
     def reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
         found = zip(exchange_to_owners(strategy, pairs), pairs, strict=True)
-        return [tf.zeros_like(strategy.experimental_local_results(own)[0]) if total is None else total for total, (own, _) in found]
+        return [
+            tf.zeros_like(strategy.experimental_local_results(own)[0]) if total is None else total
+            for total, (own, _) in found
+        ]
 
-    return list(tf.distribute.get_replica_context().merge_call(reduce, args=(_pairs(gradients, variables),)))
+    return list(
+        tf.distribute.get_replica_context().merge_call(reduce, args=(_pairs(gradients, variables),))
+    )
 
 
 def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient | None]:
-    """The same across replicas, with None in place of zeros. In a custom training loop every rank updates all variables."""
+    """The same across replicas, with None in place of zeros.
+
+    In a custom training loop every rank updates all variables.
+    """
     runner = runner_of(strategy)
     if current_call() is None or not runner.updater.is_partitioned:
         return _all_reduce(strategy, pairs)
-    return runner.group.mirror(runner.exchange(pairs, to_owners=True), [variable for _, variable in pairs])
+    return runner.group.mirror(
+        runner.exchange(pairs, to_owners=True), [variable for _, variable in pairs]
+    )
 
 
 def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
@@ -51,12 +72,20 @@ def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient
 
 
 def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> Pairs:
-    return [(gradient, unwrap(variable)) for gradient, variable in zip(gradients, variables, strict=True)]
+    return [
+        (gradient, unwrap(variable))
+        for gradient, variable in zip(gradients, variables, strict=True)
+    ]
 
 
-@patch("Keras 3 hides which all-reduces are of gradients, clips before it reduces, and accumulates in a replica's tf.cond.")
+@patch(
+    "Keras 3 hides which all-reduces are of gradients, clips before it reduces, and accumulates "
+    "in a replica's tf.cond."
+)
 def patch_keras_3_optimizers(patch: Patch) -> None:
-    """Reduces gradients to their variables, as Keras 2 does, clips them afterwards, and accumulates (keras-team/keras#20582)."""
+    """Reduces gradients to their variables, as Keras 2 does, clips them afterwards, and accumulates
+    (keras-team/keras#20582).
+    """
     cls = keras.optimizers.Optimizer
     original, plain_all_reduce = cls._backend_apply_gradients, cls._all_reduce_sum_gradients
 
@@ -66,19 +95,34 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
         gradients, variables = zip(*grads_and_vars, strict=True)
         return list(zip(all_reduce_gradients(gradients, variables), variables, strict=True))
 
-    def apply_gradients(self: keras.optimizers.Optimizer, grads: list[Gradient], trainable_variables: list[keras.Variable]) -> None:
+    def apply_gradients(
+        self: keras.optimizers.Optimizer,
+        grads: list[Gradient],
+        trainable_variables: list[keras.Variable],
+    ) -> None:
         if not is_ours(tf.distribute.get_strategy()):
             original(self, grads, trainable_variables)
             return
         _check_overwriting(self)
-        if self.gradient_accumulation_steps and accumulates_reduced(self, tf.distribute.get_strategy()):
-            reduced = grads if is_given_reduced(self) else all_reduce_gradients(grads, trainable_variables)
+        if self.gradient_accumulation_steps and accumulates_reduced(
+            self, tf.distribute.get_strategy()
+        ):
+            reduced = (
+                grads
+                if is_given_reduced(self)
+                else all_reduce_gradients(grads, trainable_variables)
+            )
             with given_reduced(self):
                 accumulate_in_keras(self, reduced, trainable_variables, _clip_reduced)
         elif self.gradient_accumulation_steps:
             accumulate_in_keras(self, grads, trainable_variables, _clip_reduced)
         else:
-            _clip_reduced(self, grads, trainable_variables, lambda reduced: original(self, reduced, trainable_variables))
+            _clip_reduced(
+                self,
+                grads,
+                trainable_variables,
+                lambda reduced: original(self, reduced, trainable_variables),
+            )
 
     patch.set(cls, "_backend_apply_gradients", apply_gradients)
     patch.set(cls, "_all_reduce_sum_gradients", all_reduce)
@@ -90,8 +134,12 @@ def _clip_reduced(
     variables: list[keras.Variable],
     step: Callable[[list[Gradient]], None],
 ) -> None:
-    """Runs a step that starts by clipping; if the optimizer clips, the gradients are all-reduced first."""
-    clips = any(getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm"))
+    """Runs a step that starts by clipping; if the optimizer clips, the gradients are all-reduced
+    first.
+    """
+    clips = any(
+        getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm")
+    )
     reduces_later = not is_given_reduced(optimizer) and not getattr(optimizer, "wants_local", False)
     if not clips or not reduces_later or tf.distribute.in_cross_replica_context():
         step(gradients)
@@ -105,7 +153,8 @@ def _check_overwriting(optimizer: keras.optimizers.Optimizer) -> None:
     is_wanted = optimizer.use_ema and optimizer.ema_overwrite_frequency
     if is_wanted and not hasattr(optimizer, "_backend_maybe_overwrite_model_variables"):
         raise UnsupportedError(
-            "Before version 3.16, Keras cannot overwrite weights with their average inside a strategy's step. Upgrade Keras, or "
-            "pass ema_overwrite_frequency=None: `fit` then overwrites them when it ends.",
+            "Before version 3.16, Keras cannot overwrite weights with their average inside a "
+            "strategy's step. Upgrade Keras, or pass ema_overwrite_frequency=None: `fit` then "
+            "overwrites them when it ends.",
             ema_overwrite_frequency=optimizer.ema_overwrite_frequency,
         )

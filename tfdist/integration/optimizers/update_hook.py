@@ -1,4 +1,6 @@
-"""Routes the update of a Keras optimizer through the step runner, which applies it to this rank's shard."""
+"""Routes the update of a Keras optimizer through the step runner, which applies it to this rank's
+shard.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,13 @@ _UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_
 """The cross-replica update method in Keras 3, in Keras 2, and in its legacy optimizers."""
 
 
-def hook_updates(optimizer: keras.optimizers.Optimizer | None, *, reduces_to_owners: bool = True) -> None:
-    """Hooks the optimizers that change variables, once; a custom training loop keeps all state on every rank."""
+def hook_updates(
+    optimizer: keras.optimizers.Optimizer | None, *, reduces_to_owners: bool = True
+) -> None:
+    """Hooks the optimizers that change variables, once.
+
+    A custom training loop keeps all state on every rank.
+    """
     for inner in leaves(optimizer) if optimizer is not None else ():
         name = next(name for name in _UPDATES if hasattr(inner, name))
         if name not in vars(inner):
@@ -28,14 +35,20 @@ def hook_updates(optimizer: keras.optimizers.Optimizer | None, *, reduces_to_own
 def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
     update = getattr(inner, name)
 
-    def update_shard(distribution: tf.distribute.Strategy, grads_and_vars: Pairs, *args: object, **kwargs: object) -> object:
+    def update_shard(
+        distribution: tf.distribute.Strategy, grads_and_vars: Pairs, *args: object, **kwargs: object
+    ) -> object:
         pairs = list(grads_and_vars)
         if current_call() is None:
             return update(distribution, pairs, *args, **kwargs)
-        return runner_of(distribution).update(inner, pairs, lambda owned: update(distribution, owned, *args, **kwargs))
+        return runner_of(distribution).update(
+            inner, pairs, lambda owned: update(distribution, owned, *args, **kwargs)
+        )
 
     @tf.autograph.experimental.do_not_convert
-    def update_then_average(distribution: tf.distribute.Strategy, grads_and_vars: Pairs, **kwargs: object) -> object:
+    def update_then_average(
+        distribution: tf.distribute.Strategy, grads_and_vars: Pairs, **kwargs: object
+    ) -> object:
         """Keras 2 averages within the update, where a rank lacks the new weights of the others."""
         pairs, inner.use_ema = list(grads_and_vars), False
         try:
@@ -46,10 +59,18 @@ def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
         inner._update_model_variables_moving_average(variables)
         if inner.ema_overwrite_frequency:
             is_due = inner.iterations % inner.ema_overwrite_frequency == 0
-            tf.cond(is_due, lambda: inner._overwrite_model_variables_with_average_value(variables), lambda: None)
+            tf.cond(
+                is_due,
+                lambda: inner._overwrite_model_variables_with_average_value(variables),
+                lambda: None,
+            )
         return result
 
-    object.__setattr__(inner, name, update_then_average if not KERAS_3 and getattr(inner, "use_ema", False) else update_shard)
+    object.__setattr__(
+        inner,
+        name,
+        update_then_average if not KERAS_3 and getattr(inner, "use_ema", False) else update_shard,
+    )
 
 
 def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
@@ -58,4 +79,10 @@ def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
     context = tf.distribute.get_replica_context()
     if context is None:
         return pairs
-    return list(zip(context.merge_call(exchange_to_owners, args=(pairs,)), [variable for _, variable in pairs], strict=True))
+    return list(
+        zip(
+            context.merge_call(exchange_to_owners, args=(pairs,)),
+            [variable for _, variable in pairs],
+            strict=True,
+        )
+    )

@@ -20,7 +20,8 @@ from tfdist.step.components import Pairs
 def _of_inner(name: str) -> property:
     """A property that forwards to the inner optimizer."""
     return property(
-        lambda self: getattr(self.inner_optimizer, name), lambda self, value: setattr(self.inner_optimizer, name, value)
+        lambda self: getattr(self.inner_optimizer, name),
+        lambda self, value: setattr(self.inner_optimizer, name, value),
     )
 
 
@@ -30,7 +31,13 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     wants_local = False
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, name: str) -> None:
-        super().__init__(**({"learning_rate": 0.0, "name": name} if KERAS_3 else {"name": name, "jit_compile": False}))
+        super().__init__(
+            **(
+                {"learning_rate": 0.0, "name": name}
+                if KERAS_3
+                else {"name": name, "jit_compile": False}
+            )
+        )
         self.inner_optimizer = optimizer
 
     def apply_local(self, gradients: Gradients, variables: Variables) -> None:
@@ -56,7 +63,9 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     @tf.autograph.experimental.do_not_convert
     def apply(self, grads: Gradients, trainable_variables: Variables | None = None) -> None:
-        variables = list(self._trainable_variables if trainable_variables is None else trainable_variables)
+        variables = list(
+            self._trainable_variables if trainable_variables is None else trainable_variables
+        )
         if not self.built:
             self.build(variables)
         self.apply_local(*_with_gradients(grads, variables))
@@ -64,12 +73,18 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         @tf.autograph.experimental.do_not_convert
-        def apply_gradients(self, grads_and_vars: Pairs, name: str | None = None, **kwargs: object) -> tf.Variable:
+        def apply_gradients(
+            self, grads_and_vars: Pairs, name: str | None = None, **kwargs: object
+        ) -> tf.Variable:
             grads, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
-            skip = kwargs.get("skip_gradients_aggregation") or not kwargs.get("experimental_aggregate_gradients", True)
-            (self.apply_reduced if skip else self.apply_local)(*_with_gradients(grads, list(variables)))
+            skip = kwargs.get("skip_gradients_aggregation") or not kwargs.get(
+                "experimental_aggregate_gradients", True
+            )
+            (self.apply_reduced if skip else self.apply_local)(
+                *_with_gradients(grads, list(variables))
+            )
             return self.iterations
 
     else:
@@ -97,8 +112,13 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
         return {"name": self.name, "optimizer": keras.optimizers.serialize(self.inner_optimizer)}
 
     @classmethod
-    def from_config(cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None) -> Wrapper:
-        return cls(deserialize(config["optimizer"], custom_objects), **{k: v for k, v in config.items() if k != "optimizer"})
+    def from_config(
+        cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None
+    ) -> Wrapper:
+        return cls(
+            deserialize(config["optimizer"], custom_objects),
+            **{k: v for k, v in config.items() if k != "optimizer"},
+        )
 
 
 class _CallableList(list[tf.Variable]):
@@ -106,8 +126,12 @@ class _CallableList(list[tf.Variable]):
         return self
 
 
-def _with_gradients(gradients: Iterable[Gradient | None], variables: Variables) -> tuple[Gradients, Variables]:
+def _with_gradients(
+    gradients: Iterable[Gradient | None], variables: Variables
+) -> tuple[Gradients, Variables]:
     pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
     if not pairs:
-        raise InvalidArgumentError("No gradients were given for any variable.", variables=[v.name for v in variables])
+        raise InvalidArgumentError(
+            "No gradients were given for any variable.", variables=[v.name for v in variables]
+        )
     return [g for g, _ in pairs], [v for _, v in pairs]

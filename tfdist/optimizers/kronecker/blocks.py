@@ -14,7 +14,8 @@ from tfdist.optimizers.kronecker.layer_taps import Use, weight_of
 
 
 class Block:
-    """The block of a Dense layer, which computes s = W a at each location of a sample; locations are the middle axes.
+    """The block of a Dense layer, which computes s = W a at each location of a sample; locations
+    are the middle axes.
 
     ```
     A = E[a a']     mean over samples, sum over the locations of a sample
@@ -44,20 +45,30 @@ class Block:
         return tf.reshape(inputs, [1, -1, inputs.shape[-1]])
 
     def by_group(self, values: tf.Tensor) -> tf.Tensor:
-        """Reshapes a channels-last tensor, such as a kernel or a gradient, to (groups, locations, m)."""
+        """Reshapes a channels-last tensor, such as a kernel or a gradient, to (groups, locations,
+        m).
+        """
         groups, size = self.shapes[1][:2]
         return tf.transpose(tf.reshape(values, [-1, groups, size]), [1, 0, 2])
 
     def channels_last(self, values: tf.Tensor) -> tf.Tensor:
         """The layer's input or output gradient, with channels as the last axis."""
-        return tf.transpose(values, [0, 2, 3, 1]) if getattr(self.layer, "data_format", "") == "channels_first" else values
+        return (
+            tf.transpose(values, [0, 2, 3, 1])
+            if getattr(self.layer, "data_format", "") == "channels_first"
+            else values
+        )
 
     def sums(self, uses: list[Use], scale: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
-        """One replica's contributions to A and G, and its number of locations; `scale` multiplies its gradients.
+        """One replica's contributions to A and G, and its number of locations; `scale` multiplies
+        its gradients.
 
         Repeated calls of the layer in a step count as further locations of the same samples.
         """
-        gradients = [tf.cast(self.by_group(self.channels_last(use.gradient)), tf.float32) * scale for use in uses]
+        gradients = [
+            tf.cast(self.by_group(self.channels_last(use.gradient)), tf.float32) * scale
+            for use in uses
+        ]
         locations = sum(tf.cast(tf.shape(gradient)[1], tf.float32) for gradient in gradients)
         squares = [tf.matmul(gradient, gradient, transpose_a=True) for gradient in gradients]
         return sum(self.square_of_inputs(use.inputs) for use in uses), sum(squares), locations
@@ -69,9 +80,16 @@ class Block:
             inputs = tf.concat([inputs, tf.ones_like(inputs[..., :1])], -1)
         return tf.matmul(inputs, inputs, transpose_a=True)
 
-    def precondition(self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]) -> tuple[Gradient, tf.Tensor]:
-        """V = A^-1 (dL/dW) G^-1, with the bias as the last row of W, and its inner product with dL/dW."""
-        parts = [self.by_group(tf.cast(tf.convert_to_tensor(gradient), tf.float32)) for gradient in gradients]
+    def precondition(
+        self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]
+    ) -> tuple[Gradient, tf.Tensor]:
+        """V = A^-1 (dL/dW) G^-1, with the bias as the last row of W, and its inner product with
+        dL/dW.
+        """
+        parts = [
+            self.by_group(tf.cast(tf.convert_to_tensor(gradient), tf.float32))
+            for gradient in gradients
+        ]
         matrix = tf.concat(parts, -2)
         result = inverses[0] @ matrix @ inverses[1]
         return result, tf.reduce_sum(result * matrix)
@@ -94,14 +112,24 @@ class Conv2DBlock(Block):
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
         height, width, channels, _ = self._kernel_shape
         layer, groups = self.layer, self.shapes[0][0]
-        inputs, size, padding = self.channels_last(inputs), [1, height, width, 1], layer.padding.upper()
-        patches = tf.image.extract_patches(inputs, size, [1, *layer.strides, 1], [1, *layer.dilation_rate, 1], padding)
+        inputs, size, padding = (
+            self.channels_last(inputs),
+            [1, height, width, 1],
+            layer.padding.upper(),
+        )
+        patches = tf.image.extract_patches(
+            inputs, size, [1, *layer.strides, 1], [1, *layer.dilation_rate, 1], padding
+        )
         patches = tf.reshape(patches, [-1, height * width, groups, channels])
-        return tf.reshape(tf.transpose(patches, [2, 0, 1, 3]), [groups, -1, height * width * channels])
+        return tf.reshape(
+            tf.transpose(patches, [2, 0, 1, 3]), [groups, -1, height * width * channels]
+        )
 
 
 class EmbeddingBlock(Block):
-    """The block of an Embedding layer, whose A is diagonal: how often each embedding is looked up."""
+    """The block of an Embedding layer, whose A is diagonal: how often each embedding is looked
+    up.
+    """
 
     def __init__(self, layer: keras.layers.Layer, indices: Mapping[int, int]) -> None:
         super().__init__(layer, indices)
@@ -109,9 +137,13 @@ class EmbeddingBlock(Block):
 
     def square_of_inputs(self, inputs: tf.Tensor) -> tf.Tensor:
         size, rows = self._kernel_shape[0], tf.reshape(tf.cast(inputs, tf.int32), [-1])
-        return tf.reshape(tf.math.bincount(rows, minlength=size, maxlength=size, dtype=tf.float32), [1, size])
+        return tf.reshape(
+            tf.math.bincount(rows, minlength=size, maxlength=size, dtype=tf.float32), [1, size]
+        )
 
-    def precondition(self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]) -> tuple[Gradient, tf.Tensor]:
+    def precondition(
+        self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]
+    ) -> tuple[Gradient, tf.Tensor]:
         gradient, scales = gradients[0], inverses[0][0][:, None]
         if not isinstance(gradient, tf.IndexedSlices):
             values = tf.cast(gradient, tf.float32)
@@ -119,7 +151,9 @@ class EmbeddingBlock(Block):
             return result, tf.reduce_sum(result * values)
         values = tf.cast(gradient.values, tf.float32)
         result = tf.gather(scales, gradient.indices) * values @ inverses[1][0]
-        return tf.IndexedSlices(result, gradient.indices, gradient.dense_shape), tf.reduce_sum(result * values)
+        return tf.IndexedSlices(result, gradient.indices, gradient.dense_shape), tf.reduce_sum(
+            result * values
+        )
 
     def split(self, matrix: Gradient, scale: tf.Tensor) -> list[Gradient]:
         if not isinstance(matrix, tf.IndexedSlices):
@@ -127,9 +161,15 @@ class EmbeddingBlock(Block):
         return [tf.IndexedSlices(scale * matrix.values, matrix.indices, matrix.dense_shape)]
 
 
-_BLOCKS = ((keras.layers.Embedding, EmbeddingBlock), (keras.layers.Conv2D, Conv2DBlock), (keras.layers.Dense, Block))
+_BLOCKS = (
+    (keras.layers.Embedding, EmbeddingBlock),
+    (keras.layers.Conv2D, Conv2DBlock),
+    (keras.layers.Dense, Block),
+)
 
 
 def block_of(layer: keras.layers.Layer, indices: Mapping[int, int]) -> Block:
-    """Creates a layer's block; `indices` maps the `id` of each variable to its index in the optimizer."""
+    """Creates a layer's block; `indices` maps the `id` of each variable to its index in the
+    optimizer.
+    """
     return next(block(layer, indices) for kind, block in _BLOCKS if isinstance(layer, kind))

@@ -39,9 +39,15 @@ class Curvature:
     Each layer counts the steps in which it was used, since two heads of a model may alternate.
     """
 
-    def __init__(self, blocks: Sequence[Block], add_zeros: Callable[[list[int], str], tf.Variable]) -> None:
+    def __init__(
+        self, blocks: Sequence[Block], add_zeros: Callable[[list[int], str], tf.Variable]
+    ) -> None:
         self._variables = {
-            block: [add_zeros(shape, f"{block.name}_{kind}") for kind in ("factor", "inverse") for shape in block.shapes]
+            block: [
+                add_zeros(shape, f"{block.name}_{kind}")
+                for kind in ("factor", "inverse")
+                for shape in block.shapes
+            ]
             for block in blocks
         }
         for block, variables in self._variables.items():
@@ -60,19 +66,35 @@ class Curvature:
         damping: tf.Tensor,
         loss_scale: tf.Tensor,
     ) -> None:
-        """Updates the factors, and then the inverses, if they are due; called once per step, in cross-replica context.
+        """Updates the factors, and then the inverses, if they are due; called once per step, in
+        cross-replica context.
 
-        `given` holds the indices of the variables that have gradients, and `every_steps` the intervals of the two updates.
+        `given` holds the indices of the variables that have gradients, and `every_steps` the
+        intervals of the two updates.
         """
-        updater, staged, blocks = _updater(distribution), self.staged, [block for block in self.blocks if block.kernel in given]
+        updater, staged, blocks = (
+            _updater(distribution),
+            self.staged,
+            [block for block in self.blocks if block.kernel in given],
+        )
         uses = _recorded_uses(blocks) if staged is None else {}
-        seen = list(uses) if staged is None else [block for block in blocks if block.kernel in staged.sums]
+        seen = (
+            list(uses)
+            if staged is None
+            else [block for block in blocks if block.kernel in staged.sums]
+        )
         unseen = ", ".join(block.name for block in blocks if block not in seen)
         if unseen:
-            _log.warning("K-FAC skips layers in loops or branches, and position embeddings: %s get plain gradients.", unseen)
+            _log.warning(
+                "K-FAC skips layers in loops or branches, and position embeddings: %s get plain "
+                "gradients.",
+                unseen,
+            )
         if staged is None or staged.owned is None:
             self._owned = [
-                block for block, owner in zip(seen, _owners(seen, updater), strict=True) if owner in (None, updater.place)
+                block
+                for block, owner in zip(seen, _owners(seen, updater), strict=True)
+                if owner in (None, updater.place)
             ]
         else:
             self._owned = [block for block in seen if block.kernel in staged.owned]
@@ -85,30 +107,48 @@ class Curvature:
         if not seen:
             return
         with tf.init_scope():
-            for variable in (variable for variables in self._variables.values() for variable in variables):
+            for variable in (
+                variable for variables in self._variables.values() for variable in variables
+            ):
                 updater.release_slot(unwrap(variable))
 
         def is_due(every: int) -> tf.Tensor:
             return tf.reduce_any((steps % every == 0) & [block in seen for block in self.blocks])
 
         def update_factors() -> tf.Tensor:
-            decays = tf.unstack(tf.minimum(decay, 1 - 1 / (tf.math.ceil(steps / every_steps[0]) + 1)))
-            block_decays = {block: part for block, part in zip(self._variables, decays, strict=True) if block in seen}
+            decays = tf.unstack(
+                tf.minimum(decay, 1 - 1 / (tf.math.ceil(steps / every_steps[0]) + 1))
+            )
+            block_decays = {
+                block: part
+                for block, part in zip(self._variables, decays, strict=True)
+                if block in seen
+            }
             dropped = self._update_factors(
-                runner_of(distribution), self._totals(distribution, seen, uses, loss_scale), block_decays
+                runner_of(distribution),
+                self._totals(distribution, seen, uses, loss_scale),
+                block_decays,
             )
             if staged is None or staged.owned is not None or not tf.is_tensor(loss_scale):
                 return tf.constant(True)
-            # An asynchronous stage that accumulates updates even if its last batch has overflowed: the factors stay due.
+            # An asynchronous stage that accumulates updates even if its last batch has overflowed:
+            # the factors stay due.
             is_valid = self.sum_products(distribution, dropped) == 0
             _assign(self._steps, tf.where(is_valid, self.steps(), steps))
             return is_valid
 
         are_valid = tf.cond(is_due(every_steps[0]), update_factors, lambda: tf.constant(True))
-        tf.cond(is_due(every_steps[1]) & are_valid, lambda: self._update_inverses(distribution, seen, damping), lambda: None)
+        tf.cond(
+            is_due(every_steps[1]) & are_valid,
+            lambda: self._update_inverses(distribution, seen, damping),
+            lambda: None,
+        )
 
-    def precondition(self, gradients: Mapping[int, Gradient]) -> tuple[dict[Block, Gradient], tf.Tensor]:
-        """Returns the preconditioned matrices of this rank's layers, and their total inner product with the gradients.
+    def precondition(
+        self, gradients: Mapping[int, Gradient]
+    ) -> tuple[dict[Block, Gradient], tf.Tensor]:
+        """Returns the preconditioned matrices of this rank's layers, and their total inner product
+        with the gradients.
 
         Called on each replica, with gradients by variable index.
         """
@@ -116,8 +156,15 @@ class Curvature:
         for block in self._owned:
             indices = [index for index in (block.kernel, block.bias) if index is not None]
             # A frozen bias has no gradient.
-            found = [gradients[i] if i in gradients else tf.zeros(block.shapes[1][0] * block.shapes[1][1]) for i in indices]
-            first, second = (tf.convert_to_tensor(unwrap(inverse)) for inverse in self._variables[block][2:])
+            found = [
+                gradients[i]
+                if i in gradients
+                else tf.zeros(block.shapes[1][0] * block.shapes[1][1])
+                for i in indices
+            ]
+            first, second = (
+                tf.convert_to_tensor(unwrap(inverse)) for inverse in self._variables[block][2:]
+            )
             new[block], product = block.precondition(found, (first, second))
             if self.staged is None or block.kernel not in self.staged.uncounted:
                 products.append(product)
@@ -129,50 +176,88 @@ class Curvature:
 
     def steps(self) -> tf.Tensor:
         """The step count of each layer."""
-        return tf.zeros([0]) if self._steps is None else first_copy(unwrap(self._steps)).read_value()
+        return (
+            tf.zeros([0]) if self._steps is None else first_copy(unwrap(self._steps)).read_value()
+        )
 
     def sum_products(self, distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-        """Sums the inner product over the ranks that each preconditioned some layers; called in cross-replica context."""
+        """Sums the inner product over the ranks that each preconditioned some layers; called in
+        cross-replica context.
+        """
         if self.staged is None and not _updater(distribution).is_partitioned:
             return value
         # A rank without layers has a constant, which an all-reduce may overwrite.
-        own = distribution.experimental_local_results(value)[0] + tf.minimum(tf.reduce_sum(self.steps()), 0)
-        return _updater(distribution).sum_over_owners(own) if self.staged is None else self.staged.sum_products(own)
+        own = distribution.experimental_local_results(value)[0] + tf.minimum(
+            tf.reduce_sum(self.steps()), 0
+        )
+        return (
+            _updater(distribution).sum_over_owners(own)
+            if self.staged is None
+            else self.staged.sum_products(own)
+        )
 
     def _totals(
-        self, distribution: tf.distribute.Strategy, blocks: list[Block], uses: Uses, loss_scale: tf.Tensor
+        self,
+        distribution: tf.distribute.Strategy,
+        blocks: list[Block],
+        uses: Uses,
+        loss_scale: tf.Tensor,
     ) -> list[tf.Tensor]:
-        """The three sums of each layer over all replicas, which only its owner may get, and then the number of samples."""
+        """The three sums of each layer over all replicas, which only its owner may get, and then
+        the number of samples.
+        """
         runner, staged, sums = runner_of(distribution), self.staged, list[list[tf.Tensor]]()
         if staged is not None:
-            sums, counts = [[term] for block in blocks for term in staged.sums[block.kernel]], [staged.samples]
+            sums, counts = (
+                [[term] for block in blocks for term in staged.sums[block.kernel]],
+                [staged.samples],
+            )
             if staged.owned is not None:
                 return [each[0] for each in (*sums, counts)]
         else:
             for block in blocks:
                 pairs = zip(uses[block], runner.context.gradient_weights(), strict=True)
-                found = [[fold(each) for each in block.sums(calls, share / loss_scale)] for calls, share in pairs]
+                found = [
+                    [fold(each) for each in block.sums(calls, share / loss_scale)]
+                    for calls, share in pairs
+                ]
                 sums += map(list, zip(*found, strict=True))
-            # Samples are counted at the last layer: others may have locations folded into their first axis.
-            counts = [tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in uses[blocks[-1]]]
+            # Samples are counted at the last layer: others may have locations folded into their
+            # first axis.
+            counts = [
+                tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in uses[blocks[-1]]
+            ]
             *sums, counts = map(runner.context.mask_dummies, [*sums, counts])
-        owners = [owner for owner in _owners(blocks, _updater(distribution)) for _ in range(3) if owner is not None]
+        owners = [
+            owner
+            for owner in _owners(blocks, _updater(distribution))
+            for _ in range(3)
+            if owner is not None
+        ]
         if owners and not runner.group.is_isolated:
             return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]
         return runner.all_reduce([*sums, counts])
 
-    def _update_factors(self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]) -> tf.Tensor:
+    def _update_factors(
+        self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]
+    ) -> tf.Tensor:
         """Returns how many factors keep their value, since the new one is not finite."""
         dropped = tf.zeros([])
         # The gradients are those of a mean over the samples: in a local step, over this rank's.
-        totals = [total * totals[-1] ** 2 if index % 3 == 1 and total is not None else total for index, total in enumerate(totals)]
+        totals = [
+            total * totals[-1] ** 2 if index % 3 == 1 and total is not None else total
+            for index, total in enumerate(totals)
+        ]
         if runner.group.is_isolated:
             totals = split(runner.sync.sum_over_peers(join(totals)), totals)
         for number, block in enumerate(decays):
             inputs, gradients, locations = totals[3 * number : 3 * number + 3]
             if block not in self._owned:
                 continue
-            batch = unfold(inputs, block.shapes[0]) / totals[-1], unfold(gradients, block.shapes[1]) / locations
+            batch = (
+                unfold(inputs, block.shapes[0]) / totals[-1],
+                unfold(gradients, block.shapes[1]) / locations,
+            )
             for factor, new in zip(self._variables[block], batch, strict=False):
                 old = first_copy(unwrap(factor)).read_value()
                 averaged = decays[block] * old + (1 - decays[block]) * new
@@ -181,38 +266,61 @@ class Curvature:
                 dropped += tf.cast(~is_finite, tf.float32)
         return dropped
 
-    def _update_inverses(self, distribution: tf.distribute.Strategy, blocks: Sequence[Block], damping: tf.Tensor) -> None:
+    def _update_inverses(
+        self, distribution: tf.distribute.Strategy, blocks: Sequence[Block], damping: tf.Tensor
+    ) -> None:
         runner = runner_of(distribution)
         if _updater(distribution).is_partitioned:
             for block in self._owned:
                 self._store_inverses(block, self._invert(block, damping))
             return
-        owners = assign_to_ranks([sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks], runner.group.size)
+        owners = assign_to_ranks(
+            [sum(shape[0] * shape[-1] ** 3 for shape in block.shapes) for block in blocks],
+            runner.group.size,
+        )
         inverses: list[tf.Tensor] = []
         for block, owner in zip(blocks, owners, strict=True):
-            inverses += self._invert(block, damping) if owner == runner.group.rank else map(tf.zeros, block.shapes)
+            inverses += (
+                self._invert(block, damping)
+                if owner == runner.group.rank
+                else map(tf.zeros, block.shapes)
+            )
         totals = runner.all_reduce([[fold(inverse)] for inverse in inverses])
         for number, block in enumerate(blocks):
             pair = totals[2 * number : 2 * number + 2]
-            self._store_inverses(block, [unfold(total, shape) for total, shape in zip(pair, block.shapes, strict=True)])
+            self._store_inverses(
+                block,
+                [unfold(total, shape) for total, shape in zip(pair, block.shapes, strict=True)],
+            )
 
     def _store_inverses(self, block: Block, inverses: Sequence[tf.Tensor]) -> None:
         for variable, inverse in zip(self._variables[block][2:], inverses, strict=True):
             _assign(variable, inverse)
 
     def _invert(self, block: Block, damping: tf.Tensor) -> list[tf.Tensor]:
-        def invert(inputs: np.ndarray, gradients: np.ndarray, damping: float, weights: float) -> tuple[np.ndarray, np.ndarray]:
+        def invert(
+            inputs: np.ndarray, gradients: np.ndarray, damping: float, weights: float
+        ) -> tuple[np.ndarray, np.ndarray]:
             if not np.isfinite(weights):
                 raise DivergenceError(
-                    "Weights are NaN or infinite: check the data, lower the learning rate, or raise `damping`.", layer=block.name
+                    "Weights are NaN or infinite: check the data, lower the learning rate, or "
+                    "raise `damping`.",
+                    layer=block.name,
                 )
             return damped_inverses(inputs, gradients, float(damping), block.name)
 
-        weights = tf.reduce_sum(tf.cast(first_copy(weight_of(block.layer)).read_value(), tf.float32))
+        weights = tf.reduce_sum(
+            tf.cast(first_copy(weight_of(block.layer)).read_value(), tf.float32)
+        )
         given = [*self.factors(block), damping, weights]
         with outside_xla():
-            inverses = tf.numpy_function(invert, given, [tf.float32, tf.float32], name="tfdist_inverses")
-        return [tf.ensure_shape(inverse, shape) for inverse, shape in zip(inverses, block.shapes, strict=True)]
+            inverses = tf.numpy_function(
+                invert, given, [tf.float32, tf.float32], name="tfdist_inverses"
+            )
+        return [
+            tf.ensure_shape(inverse, shape)
+            for inverse, shape in zip(inverses, block.shapes, strict=True)
+        ]
 
 
 def _updater(distribution: tf.distribute.Strategy) -> Updater:
@@ -226,18 +334,26 @@ def _owners(blocks: Sequence[Block], updater: Updater) -> Sequence[int | None]:
 
 
 def _is_per_sample(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:
-    """False for an embedding that is looked up once for the whole batch, as a position embedding may be."""
-    last = next((found for found in reversed(list(all_uses.values())) if found and all(found)), uses)
+    """False for an embedding that is looked up once for the whole batch, as a position embedding
+    may be.
+    """
+    last = next(
+        (found for found in reversed(list(all_uses.values())) if found and all(found)), uses
+    )
     return len(block.shapes[0]) == 3 or uses[0][0].inputs.shape[0] == last[0][0].inputs.shape[0]
 
 
 def _recorded_uses(blocks: list[Block]) -> Uses:
     uses = {block: take_uses(block.layer) for block in blocks}
-    seen = {block: found for block, found in uses.items() if found and all(found) and _is_per_sample(block, found, uses)}
+    seen = {
+        block: found
+        for block, found in uses.items()
+        if found and all(found) and _is_per_sample(block, found, uses)
+    }
     if blocks and not seen:
         raise UnsupportedError(
-            "K-FAC recorded no inputs and output gradients of layers: create the optimizer first; then call the model, compute "
-            "the gradients and apply them in one function.",
+            "K-FAC recorded no inputs and output gradients of layers: create the optimizer "
+            "first; then call the model, compute the gradients and apply them in one function.",
             layer=blocks[0].name,
         )
     return seen
@@ -250,14 +366,16 @@ def _assign(variable: tf.Variable, value: tf.Tensor) -> None:
 
 
 def fold(matrices: tf.Tensor) -> tf.Tensor:
-    """Packs the two triangles of a symmetric block matrix into one block, which halves the bytes to send.
+    """Packs the two triangles of a symmetric block matrix into one block, which halves the bytes to
+    send.
 
     ```
     | P  Q |        Q is sent whole; of P the upper triangle and of R the lower one, which fit together:
     | Q' R |        P, with a row of zeros below  +  R, with a row of zeros above
     ```
 
-    An odd n is padded with a row and a column of zeros. Small matrices and diagonals are returned unchanged.
+    An odd n is padded with a row and a column of zeros. Small matrices and diagonals are returned
+    unchanged.
     """
     if not _is_worth_folding(matrices.shape):
         return matrices
@@ -265,7 +383,9 @@ def fold(matrices: tf.Tensor) -> tf.Tensor:
     half = matrices.shape[-1] // 2
     upper = tf.linalg.band_part(matrices[..., :half, :half], 0, -1)
     lower = tf.linalg.band_part(matrices[..., half:, half:], -1, 0)
-    return tf.concat([matrices[..., :half, half:], _pad(upper, 1, 0) + _pad(lower, 1, 0, before=True)], -2)
+    return tf.concat(
+        [matrices[..., :half, half:], _pad(upper, 1, 0) + _pad(lower, 1, 0, before=True)], -2
+    )
 
 
 def unfold(folded: tf.Tensor, shape: Sequence[int]) -> tf.Tensor:

@@ -11,7 +11,9 @@ _log = logging.getLogger(__name__)
 _MAX_RETRIES = 3
 
 
-def damped_inverses(inputs: np.ndarray, gradients: np.ndarray, damping: float, layer: str) -> tuple[np.ndarray, np.ndarray]:
+def damped_inverses(
+    inputs: np.ndarray, gradients: np.ndarray, damping: float, layer: str
+) -> tuple[np.ndarray, np.ndarray]:
     """Inverts both factors of a layer, with factored Tikhonov damping.
 
     ```
@@ -39,12 +41,15 @@ def damped_inverses(inputs: np.ndarray, gradients: np.ndarray, damping: float, l
             return _inverse(inputs, pi * damping**0.5), _inverse(gradients, damping**0.5 / pi)
         except np.linalg.LinAlgError:
             _log.warning(
-                "Factors of layer %s cannot be inverted with a damping of %g; retrying with ten times that.", layer, damping
+                "Factors of layer %s cannot be inverted with a damping of %g; retrying with ten "
+                "times that.",
+                layer,
+                damping,
             )
             damping *= 10
     raise DivergenceError(
-        "The Kronecker factors of a layer cannot be inverted: check that the loss is finite, lower the learning rate, or "
-        "raise `damping`.",
+        "The Kronecker factors of a layer cannot be inverted: check that the loss is finite, "
+        "lower the learning rate, or raise `damping`.",
         layer=layer,
         damping=damping / 10,
     )
@@ -58,6 +63,7 @@ def _inverse(factor: np.ndarray, damping: float) -> np.ndarray:
     if factor.ndim == 2:
         return (1 / (factor + damping)).astype(np.float32)
     damped = factor.astype(np.float64) + damping * np.eye(factor.shape[-1])
-    if not np.isfinite(np.linalg.cholesky(damped)).all():  # which raises if it is not positive definite
+    # Which raises if it is not positive definite.
+    if not np.isfinite(np.linalg.cholesky(damped)).all():
         raise np.linalg.LinAlgError
     return np.linalg.inv(damped).astype(np.float32)

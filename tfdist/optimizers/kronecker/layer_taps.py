@@ -29,60 +29,92 @@ class Use:
 
     inputs: tf.Tensor
     gradient: tf.Tensor | None = None
-    """Of the loss with respect to the pre-activation output, in the last backward pass. An earlier pass may have been for a loss
-    that trains only other layers, such as that of a GAN's generator."""
+    """Of the loss with respect to the pre-activation output, in the last backward pass.
+
+    An earlier pass may have been for a loss
+    that trains only other layers, such as that of a GAN's generator.
+    """
 
 
-@patch("Keras has no hook for the inputs and output gradients of a layer, and training asks only for the gradients of variables.")
+@patch(
+    "Keras has no hook for the inputs and output gradients of a layer, and training asks only "
+    "for the gradients of variables."
+)
 def patch_layer_calls(patch: Patch) -> None:
-    """Wraps `call` of the supported layers, so that it records uses in `fit` and in custom training loops alike."""
+    """Wraps `call` of the supported layers, so that it records uses in `fit` and in custom training
+    loops alike.
+    """
     for kind in KINDS:
         patch.set(kind, "call", _recording(kind.call))
 
 
 def record_uses(reader: keras.optimizers.Optimizer) -> None:
-    """Records uses for as long as `reader` lives: of all layers, until `layers_of` narrows that to its own."""
+    """Records uses for as long as `reader` lives: of all layers, until `layers_of` narrows that to
+    its own.
+    """
     _unbuilt_readers.add(reader)
     patch_layer_calls()
 
 
-def layers_of(reader: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]) -> list[keras.layers.Layer]:
-    """The supported layers that own these variables, in their order; `reader` records only those from now on."""
+def layers_of(
+    reader: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
+) -> list[keras.layers.Layer]:
+    """The supported layers that own these variables, in their order; `reader` records only those
+    from now on.
+    """
     _unbuilt_readers.discard(reader)
     indices = {id(unwrap(variable)): index for index, variable in enumerate(variables)}
     # Keras's variables do not know their layers, nor do optimizers know the model.
     layers = [layer for layer in alive(*KINDS) if not isinstance(layer, _UNSUPPORTED)]
     # If layers share a weight, all ranks must pick the same one.
     layers.sort(key=lambda layer: str(layer.name))
-    found = {indices[id(weight)]: layer for layer in layers if id(weight := weight_of(layer)) in indices}
+    found = {
+        indices[id(weight)]: layer for layer in layers if id(weight := weight_of(layer)) in indices
+    }
     for layer in found.values():
         vars(weight_of(layer)).setdefault("tfdist_readers", weakref.WeakSet()).add(reader)
     return [found[index] for index in sorted(found)]
 
 
 def alive(*classes: type[_T]) -> list[_T]:
-    """All live instances of some classes. It scans the heap: call it when building, not in each step."""
+    """All live instances of some classes.
+
+    It scans the heap: call it when building, not in each step.
+    """
     return [each for each in gc.get_objects() if issubclass(type(each), classes)]
 
 
 def weight_of(layer: keras.layers.Layer) -> tf.Variable:
     """A layer's kernel, or its embeddings; None if it is not built."""
-    names = ("_embeddings", "embeddings") if isinstance(layer, keras.layers.Embedding) else ("_kernel", "kernel")
+    names = (
+        ("_embeddings", "embeddings")
+        if isinstance(layer, keras.layers.Embedding)
+        else ("_kernel", "kernel")
+    )
     weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
     if not KERAS_3:
         return getattr(weight, "tfdist_variable", weight)  # a pipeline substitutes tensors
-    return getattr(weight, "_value", None)  # `value` would be a copy in half precision within a call
+    # `value` would be a copy in half precision within a call.
+    return getattr(weight, "_value", None)
 
 
 def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:
-    """Removes and returns the layer's uses since its last forward pass, by replica, if the current graph can read them."""
+    """Removes and returns the layer's uses since its last forward pass, by replica, if the current
+    graph can read them.
+    """
     recorded = vars(weight_of(layer)).pop("tfdist_uses", {})
     # Models are also called outside of replicas, when they are built.
-    return [list(filter(_is_readable, recorded[replica])) for replica in sorted(recorded) if recorded[replica]]
+    return [
+        list(filter(_is_readable, recorded[replica]))
+        for replica in sorted(recorded)
+        if recorded[replica]
+    ]
 
 
 def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    def call_and_record(self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object) -> tf.Tensor:
+    def call_and_record(
+        self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
+    ) -> tf.Tensor:
         weight = weight_of(self)
         if weight is None or not (_unbuilt_readers or vars(weight).get("tfdist_readers")):
             if weight is not None:
@@ -93,7 +125,10 @@ def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
             return _tap(call(self, inputs, *args, **kwargs), inputs, uses)
         # Another thread may call the layer meanwhile, so the hooked activation is set on a copy.
         copy = object.__new__(type(self))
-        vars(copy).update(vars(self), activation=lambda values: (self.activation or tf.identity)(_tap(values, inputs, uses)))
+        vars(copy).update(
+            vars(self),
+            activation=lambda values: (self.activation or tf.identity)(_tap(values, inputs, uses)),
+        )
         return call(copy, inputs, *args, **kwargs)
 
     wrapper = tf.autograph.experimental.do_not_convert(functools.wraps(call)(call_and_record))
@@ -104,7 +139,9 @@ def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
 def _current_uses(weight: tf.Variable) -> list[Use]:
     """This replica's list of uses; a forward pass after a backward pass starts a new one."""
     context = tf.distribute.get_replica_context()
-    replica = 0 if context is None else int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
+    replica = (
+        0 if context is None else int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
+    )
     recorded = vars(weight).setdefault("tfdist_uses", {})
     if recorded.get(replica):
         recorded[replica] = []

@@ -23,16 +23,29 @@ class MicrobatchFactors:
         trained, calls = {id(unwrap(variable)) for variable in variables}, LayerCalls()
         for index, block in self._blocks.items():
             uses = [use for each in take_uses(block.layer) for use in each]
-            if uses and id(self.kernels[index]) in trained and (len(block.shapes[0]) == 3 or _is_per_sample(uses[0].inputs)):
+            if (
+                uses
+                and id(self.kernels[index]) in trained
+                and (len(block.shapes[0]) == 3 or _is_per_sample(uses[0].inputs))
+            ):
                 calls[index] = [(use.inputs, use.gradient) for use in uses]
         return calls
 
     def is_due(self, layers: Collection[int]) -> tf.Tensor:
-        return tf.reduce_any((self._curvature.steps() % self._every_steps == 0) & [index in layers for index in self._blocks])
+        return tf.reduce_any(
+            (self._curvature.steps() % self._every_steps == 0)
+            & [index in layers for index in self._blocks]
+        )
 
-    def sums(self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor) -> list[tf.Tensor]:
+    def sums(
+        self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor
+    ) -> list[tf.Tensor]:
         block = self._blocks[layer]
-        found = block.sums([Use(*call) for call in calls], 1 / loss_scale) if calls else map(tf.zeros, [*block.shapes, []])
+        found = (
+            block.sums([Use(*call) for call in calls], 1 / loss_scale)
+            if calls
+            else map(tf.zeros, [*block.shapes, []])
+        )
         return list(map(fold, found))
 
     @contextlib.contextmanager

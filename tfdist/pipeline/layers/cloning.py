@@ -1,4 +1,6 @@
-"""Recreates the layers of a model from their configs, on other devices, keeping tied layers tied."""
+"""Recreates the layers of a model from their configs, on other devices, keeping tied layers
+tied.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ Placement = Callable[[str], AbstractContextManager[object]]
 
 
 def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
-    """Clones a model, creating each layer's variables on the device that `devices` gives for its name."""
+    """Clones a model, creating each layer's variables on the device that `devices` gives for its
+    name.
+    """
     clones: dict[int, keras.layers.Layer] = {}
     layers = [call.layer for call in graph_of(model).calls]
 
@@ -56,29 +60,42 @@ def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement)
     return keras.models.clone_model(model, clone_function=from_config)
 
 
-def _tie(layer: keras.layers.Layer, made: keras.layers.Layer, clones: Mapping[int, keras.layers.Layer]) -> None:
-    """Points a clone's attributes to the clones of earlier layers, as an output layer's to the embedding."""
+def _tie(
+    layer: keras.layers.Layer, made: keras.layers.Layer, clones: Mapping[int, keras.layers.Layer]
+) -> None:
+    """Points a clone's attributes to the clones of earlier layers, as an output layer's to the
+    embedding.
+    """
     for name, value in vars(layer).items():
         if id(value) in clones and value.trainable_weights:
             tracked = made._layers if KERAS_3 else made._self_tracked_trackables
-            tracked[:] = [clones[id(value)] if each is vars(made).get(name) else each for each in tracked]
+            tracked[:] = [
+                clones[id(value)] if each is vars(made).get(name) else each for each in tracked
+            ]
             setattr(made, name, clones[id(value)])
             tracked[:] = {id(each): each for each in tracked}.values()
 
 
 def sublayers(layer: keras.layers.Layer) -> list[keras.layers.Layer]:
     """A layer, followed by all layers in it."""
-    return [each for each in layer._flatten_layers() if not isinstance(each, keras.layers.InputLayer | keras.metrics.Metric)]
+    return [
+        each
+        for each in layer._flatten_layers()
+        if not isinstance(each, keras.layers.InputLayer | keras.metrics.Metric)
+    ]
 
 
-def refuse_sharing(layer: keras.layers.Layer, weights: Iterable[tf.Variable], layers: list[keras.layers.Layer]) -> None:
+def refuse_sharing(
+    layer: keras.layers.Layer, weights: Iterable[tf.Variable], layers: list[keras.layers.Layer]
+) -> None:
     """Raises if one of a layer's `weights` belongs to another of `layers` too."""
     for weight in weights:
         for owner in layers:
             if owner is not layer and id(weight) in ids_of([owner], "trainable_weights"):
                 raise UnsupportedError(
-                    "A pipeline trains a copy of the model, in which this weight would not be tied. Call one layer twice, or "
-                    "keep the earlier layer in an attribute of the later one, and serialize it in `get_config`.",
+                    "A pipeline trains a copy of the model, in which this weight would not be "
+                    "tied. Call one layer twice, or keep the earlier layer in an attribute of "
+                    "the later one, and serialize it in `get_config`.",
                     layer=layer.name,
                     weight=variable_path(weight),
                     owner=owner.name,
@@ -86,9 +103,12 @@ def refuse_sharing(layer: keras.layers.Layer, weights: Iterable[tf.Variable], la
 
 
 def move(variable: tf.Variable, device: str) -> None:
-    """Moves a new variable to a device: a nested model's constructor creates those of all its stages in one place."""
+    """Moves a new variable to a device: a nested model's constructor creates those of all its
+    stages in one place.
+    """
     for copy in copies(unwrap(variable)):
-        inner = getattr(copy, "_variable", copy)  # Keras 2's variables of mixed precision wrap TensorFlow's
+        # Keras 2's variables of mixed precision wrap TensorFlow's.
+        inner = getattr(copy, "_variable", copy)
         if not inner.device.endswith(device):
             with tf.device(device):
                 inner._handle = ResourceVariable(inner.read_value(), shape=inner.shape).handle

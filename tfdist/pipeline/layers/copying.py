@@ -1,8 +1,8 @@
 """Copies a model onto other devices.
 
-Keras creates a layer's copy from its config, which holds the arguments of the constructor at best. Later changes are transferred
-here: frozen sublayers and weights, LoRA, quantization, changed attributes, vocabularies, the state of seed generators.
-A layer whose copy still differs is refused.
+Keras creates a layer's copy from its config, which holds the arguments of the constructor at best.
+Later changes are transferred here: frozen sublayers and weights, LoRA, quantization, changed
+attributes, vocabularies, the state of seed generators. A layer whose copy still differs is refused.
 """
 
 from __future__ import annotations
@@ -21,17 +21,47 @@ from tfdist.pipeline.layers.cloning import clone, Placement, refuse_sharing, sub
 from tfdist.pipeline.layers.graph import graph_of
 from tfdist.state.plain_clone import recording_trainable
 
-_STATE = (keras.layers.Layer, tf.Variable, *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()))
+_STATE = (
+    keras.layers.Layer,
+    tf.Variable,
+    *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()),
+)
 # What all layers have and users may change, under the names of Keras 3 and Keras 2.
-_SETTINGS = {"_trainable", "_supports_masking", "_dtype_policy", "_compute_dtype_object", "activity_regularizer"}
+_SETTINGS = {
+    "_trainable",
+    "_supports_masking",
+    "_dtype_policy",
+    "_compute_dtype_object",
+    "activity_regularizer",
+}
 _SETTINGS |= {"_activity_regularizer", "autocast", "_autocast"}
 # What `compile` and `fit` leave on a nested model, and what Keras derives from the names of layers.
-_OF_MODELS = {"compiled", "optimizer", "loss", "history", "compiled_loss", "compiled_metrics", "input_names", "output_names"}
-_OF_MODELS |= {"train_function", "train_tf_function", "test_function", "predict_function", "inputs", "outputs"}
+_OF_MODELS = {
+    "compiled",
+    "optimizer",
+    "loss",
+    "history",
+    "compiled_loss",
+    "compiled_metrics",
+    "input_names",
+    "output_names",
+}
+_OF_MODELS |= {
+    "train_function",
+    "train_tf_function",
+    "test_function",
+    "predict_function",
+    "inputs",
+    "outputs",
+}
 
 
-def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
-    """Copies a model, creating each layer's variables on the device that `devices` gives for its name."""
+def copy_on_devices(
+    model: keras.Model, devices: Mapping[str, str], placing_on: Placement
+) -> keras.Model:
+    """Copies a model, creating each layer's variables on the device that `devices` gives for its
+    name.
+    """
     copied = clone(model, devices, placing_on)
     _match_losses(model, copied)
     with recording_trainable(copied):
@@ -46,7 +76,10 @@ def copy_on_devices(model: keras.Model, devices: Mapping[str, str], placing_on: 
 
 
 def copy_weights(source: keras.Model, target: keras.Model) -> None:
-    """Copies weights from a model to its copy, or back. Not by `set_weights`: in Keras 2 their order depends on what is frozen."""
+    """Copies weights from a model to its copy, or back.
+
+    Not by `set_weights`: in Keras 2 their order depends on what is frozen.
+    """
     for pair in _top_level_pairs(source, target):
         for layer, copy in _nested_pairs(*pair):
             for variable, other in _variable_pairs(layer, copy):
@@ -55,7 +88,9 @@ def copy_weights(source: keras.Model, target: keras.Model) -> None:
 
 
 def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
-    """Makes a copy, and the layers in it, equal to the original in all but the values of weights."""
+    """Makes a copy, and the layers in it, equal to the original in all but the values of
+    weights.
+    """
     pairs = _nested_pairs(top, top_copy)
     counterparts: dict[int, object] = {id(layer): copy for layer, copy in pairs}
     for layer, copy in pairs:
@@ -63,7 +98,10 @@ def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
         _match_losses(layer, copy)
         for variable, other in _variable_pairs(layer, copy):
             if counterparts.setdefault(id(variable), other) is not other:
-                raise _not_copied(layer, f"shares {variable_path(variable)!r} with another layer, and its copy does not")
+                raise _not_copied(
+                    layer,
+                    f"shares {variable_path(variable)!r} with another layer, and its copy does not",
+                )
             _match_variable(variable, other)
     for layer, copy in pairs:
         for name, value in _attributes_of(layer).items():
@@ -71,24 +109,38 @@ def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
 
 
 def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
-    """Quantization and LoRA replace and add weights after `build`; the config of an enclosing layer knows of neither."""
+    """Quantization and LoRA replace and add weights after `build`.
+
+    The config of an enclosing layer knows of neither.
+    """
     mode = getattr(layer, "quantization_mode", None)
     if mode and not copy.quantization_mode and layer.quantization_config is not None:
         copy.quantize(mode, config=layer.quantization_config)
     elif mode and not copy.quantization_mode:
         copy.quantize(mode)
-    if getattr(layer, "lora_enabled", False) and not getattr(copy, "lora_enabled", False) and hasattr(copy, "enable_lora"):
+    if (
+        getattr(layer, "lora_enabled", False)
+        and not getattr(copy, "lora_enabled", False)
+        and hasattr(copy, "enable_lora")
+    ):
         copy.enable_lora(layer.lora_rank)  # `lora_alpha` follows with the other attributes
 
 
 def _match_losses(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
-    """Keras 2 keeps regularizers and what `add_loss` was given as functions, which are bound to the original's weights."""
+    """Keras 2 keeps regularizers and what `add_loss` was given as functions, which are bound to the
+    original's weights.
+    """
     if KERAS_3:
         return
-    if not layer._callable_losses:  # a regularizer that was set after `build` is in the config, but has no effect
+    # A regularizer that was set after `build` is in the config, but has no effect.
+    if not layer._callable_losses:
         copy._callable_losses.clear()
     if len(layer._callable_losses) != len(copy._callable_losses):
-        raise _not_copied(layer, f"has {len(layer._callable_losses)} losses of weights, and its copy {len(copy._callable_losses)}")
+        raise _not_copied(
+            layer,
+            f"has {len(layer._callable_losses)} losses of weights, and its copy "
+            f"{len(copy._callable_losses)}",
+        )
 
 
 def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
@@ -98,11 +150,17 @@ def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
     original = first_copy(unwrap(variable))
     for each in copies(unwrap(other)):
         # Keras 2's variables of mixed precision wrap TensorFlow's.
-        vars(getattr(each, "_variable", each)).update(_trainable=original.trainable, _constraint=original.constraint)
+        vars(getattr(each, "_variable", each)).update(
+            _trainable=original.trainable, _constraint=original.constraint
+        )
 
 
 def _match_attribute(
-    layer: keras.layers.Layer, copy: keras.layers.Layer, name: str, value: object, counterparts: Mapping[int, object]
+    layer: keras.layers.Layer,
+    copy: keras.layers.Layer,
+    name: str,
+    value: object,
+    counterparts: Mapping[int, object],
 ) -> None:
     found, state = vars(copy).get(name), _state_in(value)
     if not state and _can_be_shared(value):
@@ -110,18 +168,29 @@ def _match_attribute(
     elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
         raise _not_copied(layer, f"has a different function as {name!r} than its copy")
     elif any(id(each) in counterparts for each in state):
-        expected = [id(counterparts[id(each)]) if id(each) in counterparts else None for each in state]
+        expected = [
+            id(counterparts[id(each)]) if id(each) in counterparts else None for each in state
+        ]
         others = _state_in(found)
-        if len(others) != len(state) or any(wanted not in (None, id(each)) for wanted, each in zip(expected, others, strict=True)):
+        if len(others) != len(state) or any(
+            wanted not in (None, id(each)) for wanted, each in zip(expected, others, strict=True)
+        ):
             raise _not_copied(layer, f"holds other layers or weights in {name!r} than its copy")
-    elif isinstance(value, tf.Variable):  # Keras 3 does not count it as a weight, so nothing trains it
+    # Keras 3 does not count it as a weight, so nothing trains it.
+    elif isinstance(value, tf.Variable):
         vars(copy)[name] = value
 
 
-def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
+def _top_level_pairs(
+    model: keras.Model, copied: keras.Model
+) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
     """By name; by position if a layer's config leaves its name out."""
     layers, others = (
-        {call.layer.name: call.layer for call in graph_of(each).calls if isinstance(call.layer, keras.layers.Layer)}
+        {
+            call.layer.name: call.layer
+            for call in graph_of(each).calls
+            if isinstance(call.layer, keras.layers.Layer)
+        }
         for each in (model, copied)
     )
     if layers.keys() == others.keys():
@@ -129,7 +198,9 @@ def _top_level_pairs(model: keras.Model, copied: keras.Model) -> list[tuple[kera
     return list(zip(layers.values(), others.values(), strict=True))
 
 
-def _nested_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
+def _nested_pairs(
+    layer: keras.layers.Layer, copy: keras.layers.Layer
+) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
     """A layer and its sublayers, each with its copy."""
     found = [sublayers(layer), sublayers(copy)]
     kinds = [[type(each).__name__ for each in layers[1:]] for layers in found]
@@ -138,7 +209,9 @@ def _nested_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[t
     return list(zip(*found, strict=True))
 
 
-def _variable_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list[tuple[tf.Variable, tf.Variable]]:
+def _variable_pairs(
+    layer: keras.layers.Layer, copy: keras.layers.Layer
+) -> list[tuple[tf.Variable, tf.Variable]]:
     """The variables of a layer, without those of its sublayers, each with its copy."""
     found = [_own_variables(each) for each in (layer, copy)]
     kinds = [[_describe(variable) for variable in variables] for variables in found]
@@ -148,13 +221,25 @@ def _variable_pairs(layer: keras.layers.Layer, copy: keras.layers.Layer) -> list
 
 
 def _own_variables(layer: keras.layers.Layer) -> list[tf.Variable]:
-    """Sorted by the attributes that hold them, since quantization changes the order in which Keras lists them."""
+    """Sorted by the attributes that hold them, since quantization changes the order in which Keras
+    lists them.
+    """
     if KERAS_3:
-        found = [*layer._trainable_variables, *layer._non_trainable_variables, *(each.state for each in layer._seed_generators)]
+        found = [
+            *layer._trainable_variables,
+            *layer._non_trainable_variables,
+            *(each.state for each in layer._seed_generators),
+        ]
     else:  # it lists lookup tables too
-        found = [each for each in (*layer._trainable_weights, *layer._non_trainable_weights) if isinstance(each, tf.Variable)]
+        found = [
+            each
+            for each in (*layer._trainable_weights, *layer._non_trainable_weights)
+            if isinstance(each, tf.Variable)
+        ]
     names = {id(value): name for name, value in sorted(vars(layer).items())}
-    return sorted({id(each): each for each in found}.values(), key=lambda each: names.get(id(each), ""))
+    return sorted(
+        {id(each): each for each in found}.values(), key=lambda each: names.get(id(each), "")
+    )
 
 
 def _describe(variable: tf.Variable) -> str:
@@ -164,8 +249,9 @@ def _describe(variable: tf.Variable) -> str:
 
 def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
     return UnsupportedError(
-        "A pipeline trains a copy of each layer, created from its config, and this copy would differ. Make the change in the "
-        "layer's constructor or `build`, and return its arguments from `get_config`.",
+        "A pipeline trains a copy of each layer, created from its config, and this copy would "
+        "differ. Make the change in the layer's constructor or `build`, and return its arguments "
+        "from `get_config`.",
         layer=layer.name,
         difference=difference,
     )
@@ -174,18 +260,39 @@ def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
 def _check_ties(model: keras.Model, copied: keras.Model) -> None:
     pairs, counterparts = _top_level_pairs(model, copied), dict[int, tf.Variable]()
     for layer, copy in pairs:
-        variables = [pair for inner in _nested_pairs(layer, copy) for pair in _variable_pairs(*inner)]
-        untied = [variable for variable, other in variables if counterparts.setdefault(id(variable), other) is not other]
+        variables = [
+            pair for inner in _nested_pairs(layer, copy) for pair in _variable_pairs(*inner)
+        ]
+        untied = [
+            variable
+            for variable, other in variables
+            if counterparts.setdefault(id(variable), other) is not other
+        ]
         refuse_sharing(layer, untied, [each for each, _ in pairs])
 
 
 def _attributes_of(layer: keras.layers.Layer) -> dict[str, object]:
-    """The attributes that may affect what a layer computes, which its config may leave out or predate; no bookkeeping."""
-    found = {name: value for name, value in vars(layer).items() if name not in _bookkeeping() and not name.startswith("_self_")}
-    if hasattr(layer, "_nodes_by_depth") or isinstance(layer, keras.Sequential):  # its graph refers to objects by their ids
-        found = {name: value for name, value in found.items() if name in _SETTINGS or not name.startswith("_")}
+    """The attributes that may affect what a layer computes, which its config may leave out or
+    predate; no bookkeeping.
+    """
+    found = {
+        name: value
+        for name, value in vars(layer).items()
+        if name not in _bookkeeping() and not name.startswith("_self_")
+    }
+    # Its graph refers to objects by their ids.
+    if hasattr(layer, "_nodes_by_depth") or isinstance(layer, keras.Sequential):
+        found = {
+            name: value
+            for name, value in found.items()
+            if name in _SETTINGS or not name.startswith("_")
+        }
     if isinstance(layer, keras.Model):
-        found = {name: value for name, value in found.items() if name not in _OF_MODELS and not name.startswith("_compile")}
+        found = {
+            name: value
+            for name, value in found.items()
+            if name not in _OF_MODELS and not name.startswith("_compile")
+        }
     return found
 
 
@@ -196,20 +303,32 @@ def _bookkeeping() -> frozenset[str]:
 
 
 def _state_in(value: object) -> list[object]:
-    """The layers, variables and seed generators that a value is, or holds in lists, tuples and dictionaries."""
+    """The layers, variables and seed generators that a value is, or holds in lists, tuples and
+    dictionaries.
+    """
     if isinstance(value, _STATE):
         return [value]
     if isinstance(value, Mapping):
         value = list(value.values())
-    return [each for part in value for each in _state_in(part)] if isinstance(value, list | tuple) else []
+    return (
+        [each for part in value for each in _state_in(part)]
+        if isinstance(value, list | tuple)
+        else []
+    )
 
 
 def _can_be_shared(value: object) -> bool:
-    """Whether a layer's copy may use a value too: it leads to no layer, variable or graph, not even through a closure."""
+    """Whether a layer's copy may use a value too: it leads to no layer, variable or graph, not even
+    through a closure.
+    """
     waiting, seen = [value], {}
     while waiting:
         each = waiting.pop()
-        if isinstance(each, _STATE) or tf.is_symbolic_tensor(each) or type(each).__name__ == "KerasTensor":
+        if (
+            isinstance(each, _STATE)
+            or tf.is_symbolic_tensor(each)
+            or type(each).__name__ == "KerasTensor"
+        ):
             return False
         if id(each) not in seen:
             seen[id(each)] = each  # keeps its id from being reused
@@ -218,7 +337,9 @@ def _can_be_shared(value: object) -> bool:
 
 
 def _references(value: object) -> Iterator[object]:
-    if isinstance(value, type | types.ModuleType | tf.Tensor | tf.saved_model.experimental.TrackableResource):
+    if isinstance(
+        value, type | types.ModuleType | tf.Tensor | tf.saved_model.experimental.TrackableResource
+    ):
         return
     if isinstance(value, tf.types.experimental.PolymorphicFunction):
         yield value.python_function

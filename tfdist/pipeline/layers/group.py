@@ -11,10 +11,12 @@ from tfdist.pipeline.layers.graph import Graph, ids_of
 
 
 class LayerGroup(keras.layers.Layer):
-    """Runs a graph from a list of inputs to a list of outputs; unlike in a Functional model, names of layers may repeat.
+    """Runs a graph from a list of inputs to a list of outputs; unlike in a Functional model, names
+    of layers may repeat.
 
     Attributes:
-        regularized: The ids of the layers and weights of the `earlier` groups, which add the regularization of tied weights.
+        regularized: The ids of the layers and weights of the `earlier` groups, which add the
+            regularization of tied weights.
     """
 
     _graph: Graph
@@ -23,25 +25,44 @@ class LayerGroup(keras.layers.Layer):
     def __init__(self, graph: Graph, earlier: Sequence[LayerGroup] = ()) -> None:
         super().__init__(name=f"stage_{len(earlier)}", dtype="float32", autocast=False)
         self.layers = list(
-            {id(call.layer): call.layer for call in graph.calls if isinstance(call.layer, keras.layers.Layer)}.values()
+            {
+                id(call.layer): call.layer
+                for call in graph.calls
+                if isinstance(call.layer, keras.layers.Layer)
+            }.values()
         )
-        regularized = ids_of(earlier, "weights") | {id(layer) for group in earlier for layer in group._flatten_layers()}
+        regularized = ids_of(earlier, "weights") | {
+            id(layer) for group in earlier for layer in group._flatten_layers()
+        }
         self.__dict__.update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
-        self._convert_input_args, self._allow_non_tensor_positional_args, self.built = False, True, True
+        self._convert_input_args, self._allow_non_tensor_positional_args, self.built = (
+            False,
+            True,
+            True,
+        )
 
     def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
         tensors = dict(zip(self._graph.inputs, tf.nest.flatten(inputs), strict=True))
-        if KERAS_3:  # `stateless_call` opens none, and a layer's second call would clear the losses of its first
+        # `stateless_call` opens none, and a layer's second call would clear the losses of its
+        # first.
+        if KERAS_3:
             self._get_call_context().training = training
         try:
             for call in self._graph.calls:
-                tensors.update(zip(call.outputs, call.run([tensors[edge] for edge in call.inputs], training), strict=False))
+                tensors.update(
+                    zip(
+                        call.outputs,
+                        call.run([tensors[edge] for edge in call.inputs], training),
+                        strict=False,
+                    )
+                )
         finally:
             if KERAS_3:
                 self._maybe_reset_call_context()
         return [tensors[edge] for edge in self._graph.outputs]
 
-    vars(call)["autograph_info__"] = None  # `do_not_convert` would turn AutoGraph off for the layers too
+    # `do_not_convert` would turn AutoGraph off for the layers too.
+    vars(call)["autograph_info__"] = None
 
     def compute_mask(self, inputs: object, mask: object = None) -> None:
         """Leaves the masks that the layers have attached."""
@@ -53,7 +74,9 @@ class LayerGroup(keras.layers.Layer):
 
 
 def state_of(top: keras.layers.Layer) -> list[tf.Variable]:
-    """The variables that a forward pass may change, such as statistics and seeds; not frozen or quantized weights."""
+    """The variables that a forward pass may change, such as statistics and seeds; not frozen or
+    quantized weights.
+    """
     found = []
     for layer in top._flatten_layers() if isinstance(top, keras.layers.Layer) else ():
         if not getattr(layer, "quantization_mode", None):

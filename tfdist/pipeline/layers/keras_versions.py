@@ -18,13 +18,17 @@ from tfdist.pipeline.layers.group import LayerGroup
 def call_with_weights(
     model: LayerGroup, inputs: list[tf.Tensor], weights: list[tf.Tensor]
 ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-    """A stage's outputs in training, and its layers' losses, with `weights` for its trainable variables."""
+    """A stage's outputs in training, and its layers' losses, with `weights` for its trainable
+    variables.
+    """
     if not KERAS_3:
         with _in_attributes(model, weights):
             return list(tf.nest.flatten(model(inputs, training=True))), list(model.losses)
     variables = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
     before = [variable.read_value() for variable in variables]
-    outputs, after, losses = model.stateless_call(weights, before, inputs, training=True, return_losses=True)
+    outputs, after, losses = model.stateless_call(
+        weights, before, inputs, training=True, return_losses=True
+    )
     for variable, old, new in zip(variables, before, after, strict=True):
         if new is not old:
             variable.assign(new, read_value=False)
@@ -33,8 +37,13 @@ def call_with_weights(
 
 @contextlib.contextmanager
 def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None]:
-    """Substitutes tensors for the variables in the attributes and regularizers of Keras 2 layers."""
-    values = {id(variable): weight for variable, weight in zip(model.trainable_variables, weights, strict=True)}
+    """Substitutes tensors for the variables in the attributes and regularizers of Keras 2
+    layers.
+    """
+    values = {
+        id(variable): weight
+        for variable, weight in zip(model.trainable_variables, weights, strict=True)
+    }
     changed = []
     for layer in model._flatten_layers():
         attributes = vars(layer)
@@ -43,15 +52,24 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
                 changed.append((attributes, name, found))
                 weight = values[id(found)]
                 # A layer in half precision reads its variable in that type.
-                attributes[name] = tf.cast(weight, layer.compute_dtype) if hasattr(found, "_should_cast") else weight
+                attributes[name] = (
+                    tf.cast(weight, layer.compute_dtype)
+                    if hasattr(found, "_should_cast")
+                    else weight
+                )
                 attributes[name].tfdist_variable = found
-        if "_losses" in attributes:  # in a wrapped function, `add_loss` appends to the tensors of earlier traces
+        # In a wrapped function, `add_loss` appends to the tensors of earlier traces.
+        if "_losses" in attributes:
             changed.append((attributes, "_losses", attributes["_losses"]))
             attributes["_losses"] = []
         losses = attributes.get("_callable_losses")
         if losses:
             changed.append((attributes, "_callable_losses", losses))
-            attributes["_callable_losses"] = [] if id(layer) in model.regularized else [_loss_with(each, values) for each in losses]
+            attributes["_callable_losses"] = (
+                []
+                if id(layer) in model.regularized
+                else [_loss_with(each, values) for each in losses]
+            )
     try:
         yield
     finally:
@@ -60,15 +78,24 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
 
 
 def _loss_with(loss: object, values: dict[int, tf.Tensor]) -> object:
-    """Substitutes a tensor for the variable in a regularizer's loss, which Keras 2 stores as nested partials."""
+    """Substitutes a tensor for the variable in a regularizer's loss, which Keras 2 stores as nested
+    partials.
+    """
     if not isinstance(loss, functools.partial):
         return loss
-    return functools.partial(loss.func, *(values[id(a)] if id(a) in values else _loss_with(a, values) for a in loss.args))
+    return functools.partial(
+        loss.func, *(values[id(a)] if id(a) in values else _loss_with(a, values) for a in loss.args)
+    )
 
 
-def loss_of(model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weight: object, extra: tf.Tensor) -> tf.Tensor:
-    """The loss of a `PipelineModel`, divided by the number of replicas as Keras does; `extra` is the layers' losses."""
-    if not KERAS_3:  # `compute_loss` also updates the loss metric, and a mean over no samples is NaN
+def loss_of(
+    model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weight: object, extra: tf.Tensor
+) -> tf.Tensor:
+    """The loss of a `PipelineModel`, divided by the number of replicas as Keras does; `extra` is
+    the layers' losses.
+    """
+    # `compute_loss` also updates the loss metric, and a mean over no samples is NaN.
+    if not KERAS_3:
         extra = tf.where(tf.shape(outputs[0])[0] > 0, extra, tf.zeros_like(extra))
     model._extra_losses = [extra]
     try:
@@ -77,12 +104,16 @@ def loss_of(model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weig
         model._extra_losses = None
 
 
-def update_metrics(model: keras.Model, loss: tf.Tensor, outputs: list[tf.Tensor], y: object, sample_weight: object) -> None:
+def update_metrics(
+    model: keras.Model, loss: tf.Tensor, outputs: list[tf.Tensor], y: object, sample_weight: object
+) -> None:
     """Updates the metrics with a minibatch."""
     if KERAS_3:
         samples = tf.shape(outputs[0])[0]
         whole = loss * tf.cast(tf.distribute.get_strategy().num_replicas_in_sync, loss.dtype)
-        model._loss_tracker.update_state(tf.where(samples > 0, whole, tf.zeros_like(whole)), sample_weight=samples)
+        model._loss_tracker.update_state(
+            tf.where(samples > 0, whole, tf.zeros_like(whole)), sample_weight=samples
+        )
     model.compute_metrics(None, y, outputs_like(model.model, outputs), sample_weight)
 
 
@@ -92,12 +123,22 @@ def loss_scale(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
     return tf.cast(scale, tf.float32)
 
 
-def rescale(optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], scale: tf.Tensor | None = None) -> list[tf.Tensor]:
-    """Divides gradients by their loss `scale`, which may change before the update; without one, scales them for the update."""
+def rescale(
+    optimizer: keras.optimizers.Optimizer,
+    gradients: list[tf.Tensor],
+    scale: tf.Tensor | None = None,
+) -> list[tf.Tensor]:
+    """Divides gradients by their loss `scale`, which may change before the update; without one,
+    scales them for the update.
+    """
     if not hasattr(optimizer, "dynamic_growth_steps") or (scale is None and not KERAS_3):
         return gradients
-    factor = loss_scale(optimizer) if scale is None else 1.0 / scale  # Keras 3 divides by the current scale
-    return [None if gradient is None else gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
+    # Keras 3 divides by the current scale.
+    factor = loss_scale(optimizer) if scale is None else 1.0 / scale
+    return [
+        None if gradient is None else gradient * tf.cast(factor, gradient.dtype)
+        for gradient in gradients
+    ]
 
 
 def step_number(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
@@ -110,10 +151,14 @@ def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> N
     if KERAS_3:
         model._symbolic_build(data_batch=batch)
         return
-    if model.compiled_loss.built and (model.compiled_metrics is None or model.compiled_metrics.built):
+    if model.compiled_loss.built and (
+        model.compiled_metrics is None or model.compiled_metrics.built
+    ):
         return  # within an epoch, a rank may not have the weights to call the model
     outputs = model(batch[0], training=False)
     if not model.compiled_loss.built:
         model.compiled_loss.build(outputs)
     if model.compiled_metrics is not None and not model.compiled_metrics.built:
-        model.compiled_metrics.build(outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1]))
+        model.compiled_metrics.build(
+            outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1])
+        )

@@ -1,4 +1,6 @@
-"""Turns a subclassed model that names its stages into a Functional one, by recording how its `call` connects them."""
+"""Turns a subclassed model that names its stages into a Functional one, by recording how its `call`
+connects them.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +21,38 @@ from tfdist.pipeline.layers.tracing import trace
 
 @dataclasses.dataclass
 class _Index:
-    """Stands for a tensor in recorded arguments: the inputs count first, then the outputs of each call."""
+    """Stands for a tensor in recorded arguments: the inputs count first, then the outputs of each
+    call.
+    """
 
     value: int
 
 
 def as_functional(model: keras.Model) -> keras.Model:
-    """A Functional model with the layers of one that defines `pipeline_stages`; any other model as it is."""
+    """A Functional model with the layers of one that defines `pipeline_stages`; any other model as
+    it is.
+    """
     if not hasattr(model, "pipeline_stages"):
         return model
     layers = list(model.pipeline_stages())
-    if not hasattr(model, "pipeline_inputs") or not all(isinstance(layer, keras.layers.Layer) for layer in layers):
-        _refuse(model, "`pipeline_stages` must return layers, and `pipeline_inputs` a `keras.Input` for each input")
+    if not hasattr(model, "pipeline_inputs") or not all(
+        isinstance(layer, keras.layers.Layer) for layer in layers
+    ):
+        _refuse(
+            model,
+            "`pipeline_stages` must return layers, and `pipeline_inputs` a `keras.Input` for "
+            "each input",
+        )
     inputs = model.pipeline_inputs()
     if not model.built or not all(layer.built for layer in layers):
-        model(tf.nest.map_structure(lambda each: tf.zeros([size or 1 for size in each.shape], each.dtype), inputs))
-    training, inference = (_Recording(model, layers, inputs, training=mode) for mode in (True, False))
+        model(
+            tf.nest.map_structure(
+                lambda each: tf.zeros([size or 1 for size in each.shape], each.dtype), inputs
+            )
+        )
+    training, inference = (
+        _Recording(model, layers, inputs, training=mode) for mode in (True, False)
+    )
     if (training.calls, training.outputs) != (inference.calls, inference.outputs):
         _refuse(model, "the calls differ between training and inference")
     tensors = tf.nest.flatten(inputs)
@@ -45,21 +63,36 @@ def as_functional(model: keras.Model) -> keras.Model:
     for layer, arguments in training.calls:
         args, kwargs = tf.nest.map_structure(resolve, arguments)
         tensors += tf.nest.flatten(layer(*args, **kwargs))
-    functional = keras.Model(inputs, tf.nest.map_structure(resolve, training.outputs), name=model.name)
+    functional = keras.Model(
+        inputs, tf.nest.map_structure(resolve, training.outputs), name=model.name
+    )
     if unused := [layer.name for layer in layers if layer not in functional.layers]:
         _refuse(model, f"{unused} lead to no output")
     differing = ids_of([model], "trainable_weights") ^ ids_of([functional], "trainable_weights")
     if differing:
-        _refuse(model, f"only one of them trains {[variable_path(each) for each in model.weights if id(each) in differing]}")
+        _refuse(
+            model,
+            "only one of them trains "
+            f"{[variable_path(each) for each in model.weights if id(each) in differing]}",
+        )
     if model.activity_regularizer or getattr(model, "_callable_losses", None):
         _refuse(model, "the model adds a loss or metric itself")
     return functional
 
 
 class _Recording:
-    """Traces `call`, and refuses any operation outside the named layers, so the result holds for all data."""
+    """Traces `call`, and refuses any operation outside the named layers, so the result holds for
+    all data.
+    """
 
-    def __init__(self, model: keras.Model, layers: list[keras.layers.Layer], inputs: object, *, training: bool) -> None:
+    def __init__(
+        self,
+        model: keras.Model,
+        layers: list[keras.layers.Layer],
+        inputs: object,
+        *,
+        training: bool,
+    ) -> None:
         self._model, self._training, self._is_inside = model, training, False
         self._tensors: list[tuple[tf.Tensor, tf.Tensor | None]] = []  # each with its mask
         self.calls: list[tuple[keras.layers.Layer, object]] = []
@@ -67,8 +100,14 @@ class _Recording:
         def forward(*given: tf.Tensor) -> None:
             self._add(list(given))
             spec = inspect.getfullargspec(inspect.unwrap(model.call))
-            mode = {"training": training} if spec.varkw or "training" in (*spec.args, *spec.kwonlyargs) else {}
-            self.outputs = self._indices(model.call(tf.nest.pack_sequence_as(inputs, given), **mode))
+            mode = (
+                {"training": training}
+                if spec.varkw or "training" in (*spec.args, *spec.kwonlyargs)
+                else {}
+            )
+            self.outputs = self._indices(
+                model.call(tf.nest.pack_sequence_as(inputs, given), **mode)
+            )
 
         self._named = set(map(id, layers))
         with self._intercepting([*layers, *model._flatten_layers(include_self=False)]):
@@ -88,49 +127,73 @@ class _Recording:
         try:
             for layer in layers:  # Python looks `__call__` up on the class
                 cls = self._classes[id(layer)]
-                object.__setattr__(layer, "__class__", type(cls.__name__, (cls,), {"__call__": call, "__module__": cls.__module__}))
+                object.__setattr__(
+                    layer,
+                    "__class__",
+                    type(cls.__name__, (cls,), {"__call__": call, "__module__": cls.__module__}),
+                )
             yield
         finally:
             del vars(self._model)["add_loss"], vars(self._model)["add_metric"]
             for layer in layers:
                 object.__setattr__(layer, "__class__", self._classes[id(layer)])
 
-    def _call(self, layer: keras.layers.Layer, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+    def _call(
+        self, layer: keras.layers.Layer, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> object:
         call = self._classes[id(layer)].__call__
         if self._is_inside:
             return call(layer, *args, **kwargs)
-        if id(layer) not in self._named:  # it may leave no operation, as dropout that gets `training` from Keras
+        # It may leave no operation, as dropout that gets `training` from Keras.
+        if id(layer) not in self._named:
             _refuse(self._model, f"{layer.name!r} is called but not listed")
         if kwargs.get("training") not in (None, self._training):
             _refuse(self._model, f"{layer.name!r} gets a different `training` than the model")
-        self.calls.append((layer, self._indices((args, {name: each for name, each in kwargs.items() if name != "training"}))))
+        self.calls.append(
+            (
+                layer,
+                self._indices(
+                    (args, {name: each for name, each in kwargs.items() if name != "training"})
+                ),
+            )
+        )
         self._is_inside = True
         found = call(layer, *args, **kwargs)
         self._is_inside = False
-        outputs = [tf.identity(each) for each in tf.nest.flatten(found)]  # a layer may return its input
+        # A layer may return its input.
+        outputs = [tf.identity(each) for each in tf.nest.flatten(found)]
         for output, each in zip(outputs, tf.nest.flatten(found), strict=True):
             attach_mask(output, mask_of(each))
         self._add(outputs)
         return tf.nest.pack_sequence_as(found, outputs)
 
     def _add(self, tensors: list[tf.Tensor]) -> None:
-        self._tensors = [(each, mask_of(each)) for each in (*(tensor for tensor, _ in self._tensors), *tensors)]
+        self._tensors = [
+            (each, mask_of(each)) for each in (*(tensor for tensor, _ in self._tensors), *tensors)
+        ]
         self._operations = len(tf.compat.v1.get_default_graph().get_operations())
 
     def _indices(self, values: object) -> object:
         if outside := tf.compat.v1.get_default_graph().get_operations()[self._operations :]:
             _refuse(self._model, f"{outside[-1].name!r} is computed outside the stages")
-        known = {id(tensor): _Index(index) for index, (tensor, mask) in enumerate(self._tensors) if mask_of(tensor) is mask}
+        known = {
+            id(tensor): _Index(index)
+            for index, (tensor, mask) in enumerate(self._tensors)
+            if mask_of(tensor) is mask
+        }
         for each in tf.nest.flatten(values):
             if id(each) not in known and not isinstance(each, bool | int | float | str | None):
-                _refuse(self._model, f"{each!r}, or its mask, is neither an input nor the output of a stage")
+                _refuse(
+                    self._model,
+                    f"{each!r}, or its mask, is neither an input nor the output of a stage",
+                )
         return tf.nest.map_structure(lambda each: known.get(id(each), each), values)
 
 
 def _refuse(model: keras.Model, difference: str) -> NoReturn:
     raise UnsupportedError(
-        "The layers of `pipeline_stages` would not compute what the model does. Its `call` may only pass tensors between them: "
-        "move everything else into a layer, and list that too.",
+        "The layers of `pipeline_stages` would not compute what the model does. Its `call` may "
+        "only pass tensors between them: move everything else into a layer, and list that too.",
         model=type(model).__name__,
         difference=difference,
     )

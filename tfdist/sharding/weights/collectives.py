@@ -18,24 +18,39 @@ class ShardCollectives:
 
     Args:
         context: Each message becomes part of what the step's barrier compares.
-        groups: Disjoint groups of ranks, each of which holds all shards; an empty one for the replicas of a pipeline stage.
+        groups: Disjoint groups of ranks, each of which holds all shards; an empty one for the
+            replicas of a pipeline stage.
         inside: The only group, if it is connected already; its sums are not compressed.
 
     Attributes:
         is_global: Whether all ranks send the same messages, which `look_up` needs.
     """
 
-    def __init__(self, context: StepContext, groups: Sequence[Sequence[int]], inside: Subgroup | None = None) -> None:
+    def __init__(
+        self, context: StepContext, groups: Sequence[Sequence[int]], inside: Subgroup | None = None
+    ) -> None:
         self._context, self._group, self._holders = context, context.group, list(groups[0])
         across = list(zip(*groups, strict=True))
         self._inside = inside or self._group.split_on_devices(groups) or self._group.split(groups)
-        self._across = (self._group.split_on_devices(across) or self._group.split(across)) if len(groups) > 1 else None
-        self.size, self.place, self.is_global = self._inside.size, self._inside.rank, bool(self._holders)
+        self._across = (
+            (self._group.split_on_devices(across) or self._group.split(across))
+            if len(groups) > 1
+            else None
+        )
+        self.size, self.place, self.is_global = (
+            self._inside.size,
+            self._inside.rank,
+            bool(self._holders),
+        )
         self._compressed = None if inside else self._group.reducers.reduce_scatter(groups)
-        self.states: list[ReducerState | None] = []  # of the gradients of the step that is traced; None for an exact sum
+        # Of the gradients of the step that is traced; None for an exact sum.
+        self.states: list[ReducerState | None] = []
 
     def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
-        """Creates a gradient's residuals, which the traced step may rescale; returns its number for `reduce_scatter`."""
+        """Creates a gradient's residuals, which the traced step may rescale.
+
+        Returns its number for `reduce_scatter`.
+        """
         wide = gradient if gradient.dtype.size >= 4 else tf.TensorSpec(gradient.shape, tf.float32)
         if self._compressed is None or not is_worth_compressing([wide]):
             state = None
@@ -53,28 +68,46 @@ class ShardCollectives:
         """The whole tensor."""
         with tf.device(self._group.device), outside_xla():
             flat = _padded(shard, layout.padded_rows * layout.width)
-            words = flat if flat.dtype.size >= 4 else tf.bitcast(tf.reshape(flat, [-1, 2]), tf.float32)
+            words = (
+                flat if flat.dtype.size >= 4 else tf.bitcast(tf.reshape(flat, [-1, 2]), tf.float32)
+            )
             gathered = self._send(self._inside.all_gather, words, words.shape[0] * self.size)
-            gathered = gathered if words is flat else tf.reshape(tf.bitcast(gathered, flat.dtype), [-1])
+            gathered = (
+                gathered if words is flat else tf.reshape(tf.bitcast(gathered, flat.dtype), [-1])
+            )
             return tf.reshape(_first(gathered, layout.rows * layout.width), shape)
 
     def reduce_scatter(self, tensor: tf.Tensor, layout: Layout, number: int) -> tf.Tensor:
-        """This rank's shard of the sum over all ranks. Half precision is summed as float32, since it could overflow."""
+        """This rank's shard of the sum over all ranks.
+
+        Half precision is summed as float32, since it could overflow.
+        """
         length, rows = layout.padded_rows * layout.width, len(layout.rows_of(self.place))
 
         def reduce(flat: tf.Tensor, name: str) -> tf.Tensor:
-            # The host backends add in place. A snapshot copies only a buffer that something else uses.
-            return self._inside.reduce_scatter(flat if self._group.device else tf.raw_ops.Snapshot(input=flat), name)
+            # The host backends add in place. A snapshot copies only a buffer that something else
+            # uses.
+            return self._inside.reduce_scatter(
+                flat if self._group.device else tf.raw_ops.Snapshot(input=flat), name
+            )
 
         with tf.device(self._group.device):
             wide = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
             flat, state = _padded(wide, length * self.size), self.states[number]
             if self._compressed is not None and state is not None:
-                total = run_steps(self._compressed.steps(flat, state), lambda send: self._in_order(send, flat))
+                total = run_steps(
+                    self._compressed.steps(flat, state), lambda send: self._in_order(send, flat)
+                )
             else:
                 total = self._send(reduce, flat, length)
-                total = total if self._across is None else self._send(self._across.all_reduce, total, length)
-            return tf.cast(tf.reshape(_first(total, rows * layout.width), [rows, layout.width]), tensor.dtype)
+                total = (
+                    total
+                    if self._across is None
+                    else self._send(self._across.all_reduce, total, length)
+                )
+            return tf.cast(
+                tf.reshape(_first(total, rows * layout.width), [rows, layout.width]), tensor.dtype
+            )
 
     def all_gather_numbers(self, numbers: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """For each scalar, those of all shards."""
@@ -83,32 +116,52 @@ class ShardCollectives:
             stacked = tf.stack([tf.cast(each, dtype) for each in numbers])
             gathered = self._send(self._inside.all_gather, stacked, len(numbers) * self.size)
             columns = tf.unstack(tf.reshape(gathered, [self.size, -1]), axis=1)
-            return [tf.cast(column, each.dtype) for column, each in zip(columns, numbers, strict=True)]
+            return [
+                tf.cast(column, each.dtype) for column, each in zip(columns, numbers, strict=True)
+            ]
 
-    def look_up(self, read_rows: Callable[[tf.Tensor], tf.Tensor], layout: Layout, indices: tf.Tensor) -> tf.Tensor:
-        """Rows of a sharded table. As for its gradient, each row that the global batch uses travels once."""
+    def look_up(
+        self, read_rows: Callable[[tf.Tensor], tf.Tensor], layout: Layout, indices: tf.Tensor
+    ) -> tf.Tensor:
+        """Rows of a sharded table.
+
+        As for its gradient, each row that the global batch uses travels once.
+        """
         ranks = range(self._group.size)
         with outside_xla(Outside.DYNAMIC):
             with tf.device("CPU:0"):
                 own = tf.cast(tf.reshape(indices, [-1]), tf.int64)
                 wanted = tf.unique(self._group.all_gather(own)).y
                 lowest, highest = tf.reduce_min(wanted), tf.reduce_max(wanted)
-                message = f"The indices of a sharded table must be in [0, {layout.rows}). Received: lowest and highest:"
-                check = tf.raw_ops.Assert(condition=(lowest >= 0) & (highest < layout.rows), data=[message, lowest, highest])
+                message = (
+                    f"The indices of a sharded table must be in [0, {layout.rows}). Received: "
+                    "lowest and highest:"
+                )
+                check = tf.raw_ops.Assert(
+                    condition=(lowest >= 0) & (highest < layout.rows),
+                    data=[message, lowest, highest],
+                )
                 with tf.control_dependencies([check]):
-                    by_rank = tf.dynamic_partition(wanted, tf.gather(self._holders, wanted // layout.padded_rows), len(ranks))
+                    by_rank = tf.dynamic_partition(
+                        wanted, tf.gather(self._holders, wanted // layout.padded_rows), len(ranks)
+                    )
                 positions = tf.unique(tf.concat([*by_rank, own], 0)).idx[tf.size(wanted) :]
                 lengths = tf.stack([tf.size(each, tf.int64) for each in by_rank])
                 local = by_rank[self._group.rank] - layout.rows_of(self.place).start
             rows = read_rows(local)
             rows.set_shape([None, layout.width])
-            gathered = self._group.all_gather(with_lengths(rows if rows.dtype.size >= 4 else tf.cast(rows, tf.float32), lengths))
+            gathered = self._group.all_gather(
+                with_lengths(rows if rows.dtype.size >= 4 else tf.cast(rows, tf.float32), lengths)
+            )
             found = tf.cast(tf.gather(gathered, positions), rows.dtype)
         with outside_xla():
             shape = tf.concat([tf.shape(indices), [layout.width]], 0)
-            return tf.broadcast_to(tf.reshape(found, shape), shape)  # tells the compiler that only `shape` decides on its size
+            # Tells the compiler that only `shape` decides on its size.
+            return tf.broadcast_to(tf.reshape(found, shape), shape)
 
-    def _send(self, collective: Callable[[tf.Tensor, str], tf.Tensor], tensor: tf.Tensor, length: int) -> tf.Tensor:
+    def _send(
+        self, collective: Callable[[tf.Tensor, str], tf.Tensor], tensor: tf.Tensor, length: int
+    ) -> tf.Tensor:
         result = self._in_order(lambda name: collective(tensor, name), tensor)
         result.set_shape([length])
         return result
@@ -123,7 +176,11 @@ class ShardCollectives:
 
 def _padded(tensor: tf.Tensor, length: int) -> tf.Tensor:
     flat = tf.reshape(tensor, [-1])
-    return flat if flat.shape[0] == length else tf.concat([flat, tf.zeros([length - flat.shape[0]], flat.dtype)], 0)
+    return (
+        flat
+        if flat.shape[0] == length
+        else tf.concat([flat, tf.zeros([length - flat.shape[0]], flat.dtype)], 0)
+    )
 
 
 def _first(flat: tf.Tensor, length: int) -> tf.Tensor:

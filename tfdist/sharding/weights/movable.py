@@ -31,7 +31,8 @@ class _Holding(NamedTuple):
 
 
 class Movable(Sharded):
-    """A sharded variable that knows which elements it holds, which need not yet be those that `arrange` asks for.
+    """A sharded variable that knows which elements it holds, which need not yet be those that
+    `arrange` asks for.
 
     Attributes:
         span: The elements in `shard`.
@@ -58,7 +59,11 @@ class Movable(Sharded):
     def hold(self, values: np.ndarray) -> None:
         """Takes the shard that `arrange` has asked for."""
         self.set_shard(values)
-        self.span, self._held_shape, self.backup_span = self.layout.span_of(self.rows), self.shard_shape, range(0)
+        self.span, self._held_shape, self.backup_span = (
+            self.layout.span_of(self.rows),
+            self.shard_shape,
+            range(0),
+        )
 
     def keep(self, whole: np.ndarray, *, is_changed: bool = False) -> None:
         """Keeps the whole value in a temporary file, so that reading it needs no other rank."""
@@ -67,14 +72,25 @@ class Movable(Sharded):
         self._on_host, self.is_changed = read, is_changed
 
     def snapshot(self) -> Callable[[], None]:
-        shard, backup, whole = read_copy(self.shard), read_copy(self.backup), self.read() if self.is_on_device else None
+        shard, backup, whole = (
+            read_copy(self.shard),
+            read_copy(self.backup),
+            self.read() if self.is_on_device else None,
+        )
         read = self._on_host if whole is None else lambda: whole
         state = read, self.constant, self.is_changed, self.span, self.backup_span, self._held_shape
 
         def restore() -> None:
             if getattr(self.variable(), "tfdist_placement", self) is self:
                 self.drop_whole()
-                self._on_host, self.constant, self.is_changed, self.span, self.backup_span, self._held_shape = state
+                (
+                    self._on_host,
+                    self.constant,
+                    self.is_changed,
+                    self.span,
+                    self.backup_span,
+                    self._held_shape,
+                ) = state
                 fill(self.shard, shard)
                 fill(self.backup, backup)
             elif read is not None:  # such as new accumulators, which the first step has released
@@ -83,7 +99,8 @@ class Movable(Sharded):
         return restore
 
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
-        if self.is_changed:  # else no collective: a worker that has joined asks later than the others
+        # Else no collective: a worker that has joined asks later than the others.
+        if self.is_changed:
             self.store.synchronize([self])
         if not self.store.is_idle:
             self.drop_whole()
@@ -104,7 +121,8 @@ class Movable(Sharded):
 
 
 class MovableStore(ShardStore):
-    """Finds the elements of a variable on whichever ranks have them, and moves one variable at a time.
+    """Finds the elements of a variable on whichever ranks have them, and moves one variable at a
+    time.
 
     Attributes:
         is_idle: Whether this rank takes no part yet, as a joining worker.
@@ -120,7 +138,10 @@ class MovableStore(ShardStore):
         return Movable(variable, self)
 
     def synchronize(self, variables: Sequence[Sharded]) -> None:
-        """Gives each rank the shards that `arrange` has asked for; all ranks must pass the same variables."""
+        """Gives each rank the shards that `arrange` has asked for.
+
+        All ranks must pass the same variables.
+        """
         if self.is_idle:
             return
         with tf.init_scope():
@@ -164,38 +185,61 @@ class MovableStore(ShardStore):
         def serve() -> None:
             for each, holdings in zip(variables, self._holdings(variables), strict=True):
                 # A rank that reads is at an earlier line of the script than one that has assigned.
-                whole = self._assemble(each, [holding._replace(is_changed=False) for holding in holdings])
+                whole = self._assemble(
+                    each, [holding._replace(is_changed=False) for holding in holdings]
+                )
                 if each.number in self._wanted:
                     self._wanted[each.number](whole)
-            self._holdings([])  # an elastic rank may miss the last collective, so nothing depends on it
+            # An elastic rank may miss the last collective, so nothing depends on it.
+            self._holdings([])
 
         with tf.init_scope():
             self._runner.commit(serve, list)
 
     def _holdings(self, variables: Sequence[Movable]) -> list[list[_Holding]]:
-        """For each variable, what each rank has; without a barrier, since requests are served within one."""
+        """For each variable, what each rank has; without a barrier, since requests are served
+        within one.
+        """
         own = []
         for each in variables:
-            if each.variable() is None and each.is_on_device:  # its value is gone, and needed no more
+            # Its value is gone, and needed no more.
+            if each.variable() is None and each.is_on_device:
                 each.assign(tf.zeros(each.shape, each.dtype))
             spans = [[span.start, span.stop] for span in (each.span, each.backup_span)]
-            own.append(_Holding(spans, each.is_placed, each.is_whole, each.is_changed, each.constant))
+            own.append(
+                _Holding(spans, each.is_placed, each.is_whole, each.is_changed, each.constant)
+            )
         table = map(json.loads, self._coordinator._gather_texts(json.dumps(own)))
         return [[_Holding(*holding) for holding in column] for column in zip(*table, strict=True)]
 
     def _assemble(self, each: Movable, holdings: Sequence[_Holding]) -> np.ndarray:
-        """The flattened value on all ranks: what rank 0 has assigned, else the shards, else a copy that some rank has kept."""
+        """The flattened value on all ranks: what rank 0 has assigned, else the shards, else a copy
+        that some rank has kept.
+        """
         whole = np.empty(math.prod(each.shape), each.dtype.as_numpy_dtype)
-        pieces = {tuple(holding.spans[kind]): (rank, kind) for kind in (1, 0) for rank, holding in enumerate(holdings)}
+        pieces = {
+            tuple(holding.spans[kind]): (rank, kind)
+            for kind in (1, 0)
+            for rank, holding in enumerate(holdings)
+        }
         if not holdings[0].is_changed and sum(stop - start for start, stop in pieces) == whole.size:
             for (start, stop), (rank, kind) in pieces.items():
                 self._fill(whole[start:stop], rank, (each.shard, each.backup)[kind].read_value)
             return whole
-        may_be_stale = each.is_slot and self.fit_thread is not None  # callbacks rescale the shards of velocities
-        root = next((rank for rank, has in enumerate(holdings) if has.is_changed or (has.is_whole and not may_be_stale)), None)
+        # Callbacks rescale the shards of velocities.
+        may_be_stale = each.is_slot and self.fit_thread is not None
+        root = next(
+            (
+                rank
+                for rank, has in enumerate(holdings)
+                if has.is_changed or (has.is_whole and not may_be_stale)
+            ),
+            None,
+        )
         if root is None:
             raise StateLostError(
-                "Both ranks that held a shard of a variable are lost. Restart the job from a checkpoint of CheckpointAndResume.",
+                "Both ranks that held a shard of a variable are lost. Restart the job from a "
+                "checkpoint of CheckpointAndResume.",
                 variable=each.name,
             )
         if holdings[root].constant is None:
@@ -207,6 +251,7 @@ class MovableStore(ShardStore):
     def _fill(self, target: np.ndarray, root: int, read: Callable[[], tf.Tensor]) -> None:
         if root == self._group.rank and target.size:
             target[:] = np.asarray(read()).reshape(-1)
-        for start in range(0, target.nbytes, CHUNK_BYTES):  # as bytes, since not every backend has every dtype
+        # As bytes, since not every backend has every dtype.
+        for start in range(0, target.nbytes, CHUNK_BYTES):
             chunk = target.view(np.uint8)[start : start + CHUNK_BYTES]
             chunk[:] = self._group.broadcast_array(chunk, root)

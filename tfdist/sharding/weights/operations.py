@@ -1,4 +1,6 @@
-"""What the partitioner knows of TensorFlow's operations: their kinds, their order, and how to copy one."""
+"""What the partitioner knows of TensorFlow's operations: their kinds, their order, and how to copy
+one.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -9,18 +11,28 @@ from tensorflow.python.ops.handle_data_util import copy_handle_data
 from tfdist.xla.placement import needed_operations
 
 ELEMENTWISE = frozenset(
-    "Abs Add AddN AddV2 Cast Conj Div DivNoNan Equal Exp Greater GreaterEqual IsFinite IsInf IsNan Less LessEqual Log LogicalAnd "
-    "LogicalNot LogicalOr Maximum Minimum Mul MulNoNan Neg NotEqual OnesLike Pow RealDiv Reciprocal Rsqrt SelectV2 Sign Sqrt "
-    "Square SquaredDifference Sub ZerosLike".split()
+    (
+        "Abs Add AddN AddV2 Cast Conj Div DivNoNan Equal Exp Greater GreaterEqual IsFinite IsInf "
+        "IsNan Less LessEqual Log LogicalAnd LogicalNot LogicalOr Maximum Minimum Mul MulNoNan "
+        "Neg NotEqual OnesLike Pow RealDiv Reciprocal Rsqrt SelectV2 Sign Sqrt Square "
+        "SquaredDifference Sub ZerosLike"
+    ).split()
 )
 IDENTITIES = frozenset(("EnsureShape", "Identity", "StopGradient"))
 RESHAPES = frozenset(("ExpandDims", "Reshape", "Squeeze"))
 PRODUCTS = frozenset(("BatchMatMulV2", "Einsum", "MatMul"))
-ELEMENTWISE_WRITES = frozenset(("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")) | {
+ELEMENTWISE_WRITES = frozenset(
+    ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
+) | {
     f"ResourceApply{name}"
-    for name in "Adadelta AdagradV2 Adam AdaMax AdamWithAmsgrad CenteredRMSProp GradientDescent KerasMomentum RMSProp".split()
+    for name in (
+        "Adadelta AdagradV2 Adam AdaMax AdamWithAmsgrad CenteredRMSProp GradientDescent "
+        "KerasMomentum RMSProp"
+    ).split()
 }
-SCATTERS = frozenset(f"ResourceScatter{name}" for name in ("Add", "Div", "Max", "Min", "Mul", "Sub", "Update"))
+SCATTERS = frozenset(
+    f"ResourceScatter{name}" for name in ("Add", "Div", "Max", "Min", "Mul", "Sub", "Update")
+)
 REDUCTIONS: dict[str, Callable[[tf.Tensor], tf.Tensor]] = {
     **dict.fromkeys(("L2Loss", "Mean", "Sum"), tf.reduce_sum),
     **{"All": tf.reduce_all, "Any": tf.reduce_any, "Max": tf.reduce_max, "Min": tf.reduce_min},
@@ -47,7 +59,9 @@ def is_marked_gradient(op: tf.Operation) -> bool:
 
 
 def mark(tensor: tf.Tensor, name: str, shape: Sequence[int]) -> tf.Tensor:
-    """Stands for this rank's shard of a tensor (`STASH`), or for the tensor that it is a shard of (`UNSTASH`)."""
+    """Stands for this rank's shard of a tensor (`STASH`), or for the tensor that it is a shard of
+    (`UNSTASH`).
+    """
     marked = tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=None, name=f"{name}.")
     marked.set_shape(shape)
     return marked
@@ -55,12 +69,17 @@ def mark(tensor: tf.Tensor, name: str, shape: Sequence[int]) -> tf.Tensor:
 
 def mark_of(op: tf.Operation) -> str:
     """The name that `mark` was given, if that has created it."""
-    return op.name.rpartition("/")[2].partition(".")[0] if op.type == "PlaceholderWithDefault" else ""
+    return (
+        op.name.rpartition("/")[2].partition(".")[0] if op.type == "PlaceholderWithDefault" else ""
+    )
 
 
 def is_pass(op: tf.Operation) -> bool:
     """Whether it calls the forward or backward pass of a pipeline stage."""
-    return may_inline(op) and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
+    return (
+        may_inline(op)
+        and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
+    )
 
 
 def sources_of(op: tf.Operation) -> list[tf.Operation]:
@@ -69,11 +88,20 @@ def sources_of(op: tf.Operation) -> list[tf.Operation]:
 
 
 def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
-    """The operations that a function runs, as they were traced; but a gradient is reduced as soon as it has been computed."""
+    """The operations that a function runs, as they were traced; but a gradient is reduced as soon
+    as it has been computed.
+    """
     ready: dict[tf.Operation, int] = {}
     for op in needed_operations(graph):
-        ready[op] = max((ready.get(source, 0) for source in sources_of(op)), default=0) if op.type in _CHEAP else op._id
-    return needed_operations(graph, sorted(ready, key=lambda op: (ready[op] if is_marked_gradient(op) else op._id, op._id)))
+        ready[op] = (
+            max((ready.get(source, 0) for source in sources_of(op)), default=0)
+            if op.type in _CHEAP
+            else op._id
+        )
+    return needed_operations(
+        graph,
+        sorted(ready, key=lambda op: (ready[op] if is_marked_gradient(op) else op._id, op._id)),
+    )
 
 
 def body_of(op: tf.Operation, attribute: str) -> tf.Graph:
@@ -82,8 +110,12 @@ def body_of(op: tf.Operation, attribute: str) -> tf.Graph:
 
 
 def may_inline(op: tf.Operation) -> bool:
-    """Whether it is a call, and not one that TensorFlow may replace by another implementation, as Keras 2's LSTM by cuDNN's."""
-    return op.type.endswith("PartitionedCall") and not _interface_of(op.graph, op.get_attr("f").name)
+    """Whether it is a call, and not one that TensorFlow may replace by another implementation, as
+    Keras 2's LSTM by cuDNN's.
+    """
+    return op.type.endswith("PartitionedCall") and not _interface_of(
+        op.graph, op.get_attr("f").name
+    )
 
 
 def _interface_of(graph: tf.Graph, function: str) -> bytes:
@@ -113,17 +145,36 @@ def static_shape(tensor: tf.Tensor) -> tuple[int, ...] | None:
     return tuple(tensor.shape) if tensor.shape.is_fully_defined() else None
 
 
-def copy_operation(op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False) -> tf.Operation:
+def copy_operation(
+    op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
+) -> tf.Operation:
     """The same operation in the current graph, on other inputs."""
     graph = tf.compat.v1.get_default_graph()
-    attributes = {name: value for name, value in op.node_def.attr.items() if name not in ("_class", "_output_shapes")}
+    attributes = {
+        name: value
+        for name, value in op.node_def.attr.items()
+        if name not in ("_class", "_output_shapes")
+    }
     for value in attributes.values():
         for function in [value.func] if value.HasField("func") else value.list.func:
             interface = _interface_of(op.graph, function.name)
-            for name in [function.name, *(n for n in op.graph._functions if interface and _interface_of(op.graph, n) == interface)]:
+            for name in [
+                function.name,
+                *(
+                    n
+                    for n in op.graph._functions
+                    if interface and _interface_of(op.graph, n) == interface
+                ),
+            ]:
                 graph._add_function_recursive(op.graph._get_function(name))
     with graph.device(op.device):
-        new = graph._create_op_internal(op.type, list(inputs), [each.dtype for each in op.outputs], name=op.name, attrs=attributes)
+        new = graph._create_op_internal(
+            op.type,
+            list(inputs),
+            [each.dtype for each in op.outputs],
+            name=op.name,
+            attrs=attributes,
+        )
     for traced, output in () if on_shards else zip(op.outputs, new.outputs, strict=True):
         output.set_shape(traced.shape)
         copy_handle_data(traced, output)

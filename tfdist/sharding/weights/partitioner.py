@@ -44,7 +44,8 @@ class Partitioner:
     Args:
         schedule: That of the current graph.
         shapes: Those of the sharded variables.
-        unsharded: Variables that are whole during the step, since each replica writes its own values to them.
+        unsharded: Variables that are whole during the step, since each replica writes its own
+            values to them.
 
     Attributes:
         written: The variables whose shard or whole value the new graph changes.
@@ -53,54 +54,98 @@ class Partitioner:
         Xu et al. 2020, arXiv 2004.13336, which shards the weight update in this way.
     """
 
-    def __init__(self, schedule: Schedule, shapes: Collection[tuple[int, ...]], unsharded: Sequence[Sharded] = ()) -> None:
-        self._schedule, self._shapes, self._rules, self._unsharded = schedule, shapes, TensorRules(schedule, shapes), unsharded
+    def __init__(
+        self,
+        schedule: Schedule,
+        shapes: Collection[tuple[int, ...]],
+        unsharded: Sequence[Sharded] = (),
+    ) -> None:
+        self._schedule, self._shapes, self._rules, self._unsharded = (
+            schedule,
+            shapes,
+            TensorRules(schedule, shapes),
+            unsharded,
+        )
         self._reads: dict[Sharded, Lazy] = {}
         self.written: set[Sharded] = set()
         self._barrier: list[tf.Operation] = []
         self._at_end = contextlib.ExitStack()
 
-    def run(self, graph: tf.Graph, inputs: Sequence[Value], *, compiles_only_passes: bool = False) -> list[tf.Tensor]:
+    def run(
+        self, graph: tf.Graph, inputs: Sequence[Value], *, compiles_only_passes: bool = False
+    ) -> list[tf.Tensor]:
         """Returns the function's outputs."""
         with self._at_end:
-            return list(map(self._schedule.whole, self._inline(graph, inputs, compiles_only_passes)[0]))
+            return list(
+                map(self._schedule.whole, self._inline(graph, inputs, compiles_only_passes)[0])
+            )
 
-    def _inline(self, graph: tf.Graph, inputs: Sequence[Value], compiles_only_passes: bool = False) -> Results:
+    def _inline(
+        self, graph: tf.Graph, inputs: Sequence[Value], compiles_only_passes: bool = False
+    ) -> Results:
         values = {tensor.name: value for tensor, value in zip(graph.inputs, inputs, strict=True)}
         effects: dict[tf.Operation, list[tf.Operation]] = {}
         remaining = operations.in_program_order(graph)
         while remaining:
-            # What needs a partial reduction waits for the next pass, so that the norms of all layers travel together.
+            # What needs a partial reduction waits for the next pass, so that the norms of all
+            # layers travel together.
             waiting: dict[tf.Operation, None] = {}
             for op in remaining:
                 given = [values.get(tensor.name) for tensor in op.inputs]
-                if any(isinstance(each, Partial) for each in given) or (waiting and any(s in waiting for s in sources_of(op))):
+                if any(isinstance(each, Partial) for each in given) or (
+                    waiting and any(s in waiting for s in sources_of(op))
+                ):
                     waiting[op] = None
                     continue
                 after = [new for old in op.control_inputs for new in effects.get(old, ())]
-                is_outside = compiles_only_passes and op.type != "Const" and not operations.is_pass(op)
+                is_outside = (
+                    compiles_only_passes and op.type != "Const" and not operations.is_pass(op)
+                )
                 with outside_xla() if is_outside else contextlib.nullcontext():
                     results, effects[op] = self._copy(op, given, after)
-                values.update((tensor.name, result) for tensor, result in zip(op.outputs, results, strict=False))
-            if partial := {name: value for name, value in values.items() if isinstance(value, Partial)}:
-                gathered = self._schedule.collectives.all_gather_numbers([each.local for each in partial.values()])
-                values.update((name, partial[name].finish(each)) for name, each in zip(partial, gathered, strict=True))
+                values.update(
+                    (tensor.name, result)
+                    for tensor, result in zip(op.outputs, results, strict=False)
+                )
+            if partial := {
+                name: value for name, value in values.items() if isinstance(value, Partial)
+            }:
+                gathered = self._schedule.collectives.all_gather_numbers(
+                    [each.local for each in partial.values()]
+                )
+                values.update(
+                    (name, partial[name].finish(each))
+                    for name, each in zip(partial, gathered, strict=True)
+                )
             remaining = list(waiting)
-        return [values[tensor.name] for tensor in graph.outputs], [new for old in graph.control_outputs for new in effects[old]]
+        return [values[tensor.name] for tensor in graph.outputs], [
+            new for old in graph.control_outputs for new in effects[old]
+        ]
 
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
         are_special = [isinstance(each, Lazy | Sharded) for each in inputs]
         if operations.is_marked_gradient(op):
             gradient, number = self._schedule.whole(inputs[0]), operations.number_of_gradient(op)
-            return [self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)], after
+            return [
+                self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
+            ], after
         if operations.mark_of(op) == operations.STASH:
-            return [self._schedule.shard(inputs[0], Layout.of(op.inputs[0].shape, self._schedule.collectives.size))], after
+            return [
+                self._schedule.shard(
+                    inputs[0], Layout.of(op.inputs[0].shape, self._schedule.collectives.size)
+                )
+            ], after
         if operations.mark_of(op) == operations.UNSTASH:
             shape = tuple(op.outputs[0].shape)
-            layout, shard = Layout.of(shape, self._schedule.collectives.size), self._schedule.whole(inputs[0])
+            layout, shard = (
+                Layout.of(shape, self._schedule.collectives.size),
+                self._schedule.whole(inputs[0]),
+            )
             shard.set_shape([len(layout.rows_of(self._schedule.collectives.place)), layout.width])
             return [Lazy(shape, layout, lambda: shard)], after
-        if operations.may_inline(op) and (any(are_special) or not op.node_def.attr["_XlaMustCompile"].b):
+        if operations.may_inline(op) and (
+            any(are_special) or not op.node_def.attr["_XlaMustCompile"].b
+        ):
             with tf.device(op.device), tf.control_dependencies(after):
                 return self._inline(body_of(op, "f"), inputs)
         if any(are_special) and (op.type in operations.IDENTITIES or op.type == "IdentityN"):
@@ -114,10 +159,17 @@ class Partitioner:
             result = self._rules.apply(op, inputs)
         return self._on_wholes(op, inputs, after) if result is None else ([result], after)
 
-    def _on_wholes(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+    def _on_wholes(
+        self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
+    ) -> Results:
         wholes = list(map(self._schedule.whole, inputs))
-        start = self._schedule.start_of_block() if any(isinstance(each, Lazy) for each in inputs) else []
-        # A traced collective may have waited for a later pass than the read of the token that orders it.
+        start = (
+            self._schedule.start_of_block()
+            if any(isinstance(each, Lazy) for each in inputs)
+            else []
+        )
+        # A traced collective may have waited for a later pass than the read of the token that
+        # orders it.
         sent = self._schedule.collectives.last_message() if operations.is_collective(op) else []
         with tf.control_dependencies([*after, *start, *sent]):
             new = copy_operation(op, wholes)
@@ -128,30 +180,63 @@ class Partitioner:
             self._at_end.enter_context(self._materialized(self._unsharded, self._unsharded))
         return new.outputs, [new]
 
-    def _on_variables(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
+    def _on_variables(
+        self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
+    ) -> Results:
         first, *_ = variables = [each for each in inputs if isinstance(each, Sharded)]
-        written = [each for index, each in enumerate(inputs) if isinstance(each, Sharded) and writes(op, index)]
+        written = [
+            each
+            for index, each in enumerate(inputs)
+            if isinstance(each, Sharded) and writes(op, index)
+        ]
         if op.type == "ReadVariableOp":
             return [self._read(first)], []
-        if op.type == "ResourceGather" and self._schedule.collectives.is_global and is_lookup(op, first.shape, first.layout):
+        if (
+            op.type == "ResourceGather"
+            and self._schedule.collectives.is_global
+            and is_lookup(op, first.shape, first.layout)
+        ):
             indices = self._schedule.whole(inputs[1])
             with tf.device(first.device):
-                return [self._schedule.collectives.look_up(first.shard.sparse_read, first.layout, indices)], []
-        if op.type in operations.ELEMENTWISE_WRITES and len(variables) == sum(each.dtype == tf.resource for each in op.inputs):
+                return [
+                    self._schedule.collectives.look_up(
+                        first.shard.sparse_read, first.layout, indices
+                    )
+                ], []
+        if op.type in operations.ELEMENTWISE_WRITES and len(variables) == sum(
+            each.dtype == tf.resource for each in op.inputs
+        ):
             shards = [
-                x.shard.handle if isinstance(x, Sharded) else self._rules.operand(x, first.shape, first.layout) for x in inputs
+                x.shard.handle
+                if isinstance(x, Sharded)
+                else self._rules.operand(x, first.shape, first.layout)
+                for x in inputs
             ]
             with tf.control_dependencies(after):
                 results: Results = [], [copy_operation(op, shards, on_shards=True)]
-        elif op.type in operations.SCATTERS and first.shape == first.layout[:2] and [t.shape.rank for t in op.inputs[1:]] == [1, 2]:
+        elif (
+            op.type in operations.SCATTERS
+            and first.shape == first.layout[:2]
+            and [t.shape.rank for t in op.inputs[1:]] == [1, 2]
+        ):
             results = self._scatter(op, first, inputs[1:], after)
         elif op.type == "If" and written:
             results = self._branch(op, inputs, after)
-        else:  # such as the loop of a recurrent layer, which ranks may run a different number of times
+        # Such as the loop of a recurrent layer, which ranks may run a different number of times.
+        else:
             with self._materialized(variables, written):
-                outputs, effects = self._on_wholes(op, [x.handle if isinstance(x, Sharded) else x for x in inputs], after)
-            passed_on = {index: x for index, x in enumerate(inputs) if isinstance(x, Sharded) and op.type.endswith("While")}
-            results = [passed_on.get(index, output) for index, output in enumerate(outputs)], effects
+                outputs, effects = self._on_wholes(
+                    op, [x.handle if isinstance(x, Sharded) else x for x in inputs], after
+                )
+            passed_on = {
+                index: x
+                for index, x in enumerate(inputs)
+                if isinstance(x, Sharded) and op.type.endswith("While")
+            }
+            results = (
+                [passed_on.get(index, output) for index, output in enumerate(outputs)],
+                effects,
+            )
         self.written.update(written)
         for each in written:
             self._reads.pop(each, None)
@@ -165,38 +250,62 @@ class Partitioner:
                 with outside_xla() if is_gathered else contextlib.nullcontext():
                     shard = read_copy(variable.shard)
             shard.set_shape(variable.shard_shape)
-            self._reads[variable] = Lazy(variable.shape, variable.layout, lambda: shard, is_update=variable.is_slot)
+            self._reads[variable] = Lazy(
+                variable.shape, variable.layout, lambda: shard, is_update=variable.is_slot
+            )
         return self._reads[variable]
 
-    def _scatter(self, op: tf.Operation, variable: Sharded, inputs: list[Value], after: list[tf.Operation]) -> Results:
+    def _scatter(
+        self, op: tf.Operation, variable: Sharded, inputs: list[Value], after: list[tf.Operation]
+    ) -> Results:
         (indices, values), rows = map(self._schedule.whole, inputs), variable.rows
         with outside_xla(Outside.DYNAMIC):
             with tf.device("CPU:0"):
                 own = tf.reshape(tf.where((indices >= rows.start) & (indices < rows.stop)), [-1])
                 local = tf.gather(indices, own) - rows.start
             with tf.device(variable.device), tf.control_dependencies(after):
-                return [], [copy_operation(op, [variable.shard.handle, local, tf.gather(values, own)], on_shards=True)]
+                return [], [
+                    copy_operation(
+                        op, [variable.shard.handle, local, tf.gather(values, own)], on_shards=True
+                    )
+                ]
 
     def _branch(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        """A condition on an update, as of loss scaling. All ranks take the same branch, so it may communicate."""
+        """A condition on an update, as of loss scaling.
+
+        All ranks take the same branch, so it may communicate.
+        """
         for each in inputs:
             if isinstance(each, Lazy) and each.is_replicated:
-                self._schedule.shard(each, each.layout)  # what one branch computes, nothing else could use
-        predicate, *given = (x if not isinstance(x, Lazy) or x.is_replicated else self._schedule.whole(x) for x in inputs)
-        given = [dataclasses.replace(each, compute_whole=None) if isinstance(each, Lazy) else each for each in given]
+                # What one branch computes, nothing else could use.
+                self._schedule.shard(each, each.layout)
+        predicate, *given = (
+            x if not isinstance(x, Lazy) or x.is_replicated else self._schedule.whole(x)
+            for x in inputs
+        )
+        given = [
+            dataclasses.replace(each, compute_whole=None) if isinstance(each, Lazy) else each
+            for each in given
+        ]
 
         def branch(name: str) -> list[tf.Tensor]:
-            inner = Partitioner(Schedule(self._schedule.collectives, self._schedule.block_bytes), self._shapes)
+            inner = Partitioner(
+                Schedule(self._schedule.collectives, self._schedule.block_bytes), self._shapes
+            )
             return [tf.zeros([]), *inner.run(body_of(op, name), given)]
 
         barrier = graph_state()["barrier"]
         with tf.device(op.device), tf.control_dependencies(after):
-            done, *outputs = tf.nest.flatten(tf.cond(predicate, lambda: branch("then_branch"), lambda: branch("else_branch")))
+            done, *outputs = tf.nest.flatten(
+                tf.cond(predicate, lambda: branch("then_branch"), lambda: branch("else_branch"))
+            )
         graph_state()["barrier"] = barrier
         return outputs, [done.op]
 
     @contextlib.contextmanager
-    def _materialized(self, variables: Sequence[Sharded], written: Collection[Sharded]) -> Iterator[None]:
+    def _materialized(
+        self, variables: Sequence[Sharded], written: Collection[Sharded]
+    ) -> Iterator[None]:
         """In here the variables themselves hold their whole values."""
         copies = {each: first_copy(each.variable()) for each in variables}
         for each, copy in copies.items():
@@ -215,4 +324,6 @@ class Partitioner:
 def _size_or_shape(op: tf.Operation, value: Value) -> tf.Tensor:
     if not isinstance(value, Lazy | Sharded):
         return tf.shape(value, op.outputs[0].dtype)
-    return tf.constant(math.prod(value.shape) if op.type == "Size" else value.shape, op.outputs[0].dtype)
+    return tf.constant(
+        math.prod(value.shape) if op.type == "Size" else value.shape, op.outputs[0].dtype
+    )

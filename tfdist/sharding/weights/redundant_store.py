@@ -25,10 +25,12 @@ from tfdist.step.runner import StepRunner
 class RedundantStore(MovableStore):
     """Divides each variable among the current ranks.
 
-    Each operation changes shards and backups before its last collective: once any rank has committed it, all have their new ones.
+    Each operation changes shards and backups before its last collective: once any rank has
+    committed it, all have their new ones.
 
     Attributes:
-        subgroup: The ranks as of `connect`, over TCP: the subgroups of MPI and Horovod do not survive the loss of a rank.
+        subgroup: The ranks as of `connect`, over TCP: the subgroups of MPI and Horovod do not
+            survive the loss of a rank.
         is_needed: Whether another rank may need this one's shards after its script has ended.
     """
 
@@ -38,7 +40,8 @@ class RedundantStore(MovableStore):
         super().__init__(runner, coordinator)
         self._mesh, self.is_idle, self.is_needed = members.mesh, members.is_joining, False
         self._connected: World | None = None
-        self._new: dict[Movable, Callable[[], None]] | None = None  # those that the running step has registered
+        # Those that the running step has registered.
+        self._new: dict[Movable, Callable[[], None]] | None = None
         self._pid = os.getpid()
 
     @property
@@ -49,17 +52,24 @@ class RedundantStore(MovableStore):
         """Continues with the current ranks, all of which call it."""
         if self._connected is self._group.global_world:
             return
-        ranks = self._group.all_gather_stacked(np.array(self._mesh.rank), "connect the holders of shards").tolist()
+        ranks = self._group.all_gather_stacked(
+            np.array(self._mesh.rank), "connect the holders of shards"
+        ).tolist()
         if self._connected is None:
             self._transport = TcpTransport(self._mesh, ranks)
-            atexit.register(self._serve_at_exit)  # by now it runs before the handler that leaves the job
+            # By now it runs before the handler that leaves the job.
+            atexit.register(self._serve_at_exit)
         else:
             self._transport.connect(ranks)
         self._connected, self.subgroup = self._group.global_world, PlannedSubgroup(self._transport)
 
     def register(self, variables: Sequence[Sharded]) -> None:
         if self._new is not None:
-            self._new |= {each: each.snapshot() for each in cast(Sequence[Movable], variables) if each.number is None}
+            self._new |= {
+                each: each.snapshot()
+                for each in cast(Sequence[Movable], variables)
+                if each.number is None
+            }
         super().register(variables)
         self.size, self.place = self._group.size, self._group.rank
         for each in variables:
@@ -83,29 +93,47 @@ class RedundantStore(MovableStore):
         self.connect()
         rank, targets = self._group.rank, backup_ranks(self._group.global_world.topology.hosts)
         source = targets.index(rank)
-        spans = [each.layout.span_of(each.layout.rows_of(source)) if source != rank else range(0) for each in variables]
-        stale = np.array([each.backup_span != span for each, span in zip(variables, spans, strict=True)] + [0], np.int8)
-        for index in np.flatnonzero(self._group.all_gather_stacked(stale, "back up shards").max(0)).tolist():
+        spans = [
+            each.layout.span_of(each.layout.rows_of(source)) if source != rank else range(0)
+            for each in variables
+        ]
+        stale = np.array(
+            [each.backup_span != span for each, span in zip(variables, spans, strict=True)] + [0],
+            np.int8,
+        )
+        for index in np.flatnonzero(
+            self._group.all_gather_stacked(stale, "back up shards").max(0)
+        ).tolist():
             each, span = variables[index], spans[index]
-            own, received = np.asarray(read_copy(each.shard)), np.empty(len(span), each.dtype.as_numpy_dtype)
+            own, received = (
+                np.asarray(read_copy(each.shard)),
+                np.empty(len(span), each.dtype.as_numpy_dtype),
+            )
             requests = [self._transport.receive(received, source)] if span else []
-            requests += [self._transport.send(own, targets[rank])] if own.size and source != rank else []
+            requests += (
+                [self._transport.send(own, targets[rank])] if own.size and source != rank else []
+            )
             self._transport.wait_all(requests)
             with tf.device("CPU:0"):
                 fill(each.backup, received)
             each.backup_span = span
         self._group.barrier(lambda: "finish backing up shards")
 
-    def replayable(self, step: Callable[[], object], trained: Callable[[], Collection[Sharded]] | None) -> Callable[[], object]:
+    def replayable(
+        self, step: Callable[[], object], trained: Callable[[], Collection[Sharded]] | None
+    ) -> Callable[[], object]:
         """See `Weights.replayable`."""
         if not self.is_idle:  # a worker joins after the others have passed this
-            self._group.barrier(lambda: "take a step")  # serves a rank that reads alone, which must not happen within the step
+            # Serves a rank that reads alone, which must not happen within the step.
+            self._group.barrier(lambda: "take a step")
             if trained is not None and self._coordinator.has_join_requests:
                 self._release_others(set(trained()))
         self.is_idle, new = False, dict[Movable, Callable[[], None]]()
 
         def run() -> object:
-            while new:  # a failed attempt has traced the step, perhaps not on all ranks, and may have created them
+            # A failed attempt has traced the step, perhaps not on all ranks, and may have created
+            # them.
+            while new:
                 each, restore = new.popitem()
                 restore()
                 self._unregister(each)
@@ -133,11 +161,17 @@ class RedundantStore(MovableStore):
 
     def keep_all(self) -> None:
         """Lets this rank read each variable without the others, until a step changes it."""
-        if wanted := {each.number: each.keep for each in self.variables if not each.is_whole and each.variable() is not None}:
+        if wanted := {
+            each.number: each.keep
+            for each in self.variables
+            if not each.is_whole and each.variable() is not None
+        }:
             self._request(dict(wanted))
 
     def _release_others(self, trained: Collection[Sharded]) -> None:
-        """Joining workers may not know other variables than the trained ones, so those are whole until their next use."""
+        """Joining workers may not know other variables than the trained ones, so those are whole
+        until their next use.
+        """
         others = [each for each in self.variables if each not in trained]
         if wanted := {each.number: each.keep for each in others if not each.is_whole}:
             self._request(dict(wanted))
@@ -147,7 +181,9 @@ class RedundantStore(MovableStore):
             self._unregister(each)
 
     def admit(self, trained: Sequence[Sharded]) -> None:
-        """Numbers the variables alike on all ranks, and sends their values to joining workers, whose callbacks may read them."""
+        """Numbers the variables alike on all ranks, and sends their values to joining workers,
+        whose callbacks may read them.
+        """
         for each in self._registered.values():
             each.number = None
         self._registered = {}
@@ -160,9 +196,17 @@ class RedundantStore(MovableStore):
                 each.keep(whole)
 
     def hand_over(self, *, is_leaving: bool) -> None:
-        """Moves all shards to the ranks that stay, if a shard and its backup would leave together."""
-        leaves = self._group.all_gather_stacked(np.array(int(is_leaving)), "find the ranks that leave") > 0
-        if not leaves.all() and (leaves & leaves[backup_ranks(self._group.global_world.topology.hosts)]).any():
+        """Moves all shards to the ranks that stay, if a shard and its backup would leave
+        together.
+        """
+        leaves = (
+            self._group.all_gather_stacked(np.array(int(is_leaving)), "find the ranks that leave")
+            > 0
+        )
+        if (
+            not leaves.all()
+            and (leaves & leaves[backup_ranks(self._group.global_world.topology.hosts)]).any()
+        ):
             size, place = int(sum(~leaves)), int(sum(~leaves[: self._group.rank]))
             for each in self.variables:
                 each.arrange(size, size if is_leaving else place)
@@ -174,6 +218,10 @@ class RedundantStore(MovableStore):
         each.number = None
 
     def _serve_at_exit(self) -> None:
-        if self.is_needed and os.getpid() == self._pid and not (self._coordinator.has_failed or self._mesh.is_broken):
+        if (
+            self.is_needed
+            and os.getpid() == self._pid
+            and not (self._coordinator.has_failed or self._mesh.is_broken)
+        ):
             self._coordinator.is_elastic = False  # so it waits for the others, as in any job
             self._coordinator.leave()

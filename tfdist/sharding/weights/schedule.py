@@ -14,13 +14,16 @@ from tfdist.xla.scopes import end_segment, is_compiled
 
 @dataclasses.dataclass(eq=False)
 class Lazy:
-    """A tensor of the size of a weight, which is computed when it is needed, and only this rank's shard if that will do.
+    """A tensor of the size of a weight, which is computed when it is needed, and only this rank's
+    shard if that will do.
 
     Attributes:
         compute_shard: None if the shard must be cut out of the whole.
         compute_whole: None if the shards are gathered.
-        is_replicated: Whether it is known to be equal on all ranks, so that their shards make up the whole.
-        is_update: Whether it comes from a reduced gradient or optimizer state, which only meet replicated values.
+        is_replicated: Whether it is known to be equal on all ranks, so that their shards make up
+            the whole.
+        is_update: Whether it comes from a reduced gradient or optimizer state, which only meet
+            replicated values.
     """
 
     shape: tuple[int, ...]
@@ -34,7 +37,9 @@ class Lazy:
 
 @dataclasses.dataclass
 class _Block:
-    """Consecutive operations of the step, with the weights that they need and the gradients that they produce."""
+    """Consecutive operations of the step, with the weights that they need and the gradients that
+    they produce.
+    """
 
     gathered_bytes: int = 0
     wholes: dict[Lazy, tf.Tensor] = dataclasses.field(default_factory=dict)
@@ -44,14 +49,16 @@ class _Block:
 
 
 class Schedule:
-    """Divides a graph into blocks that need about `block_bytes` of weights, and keeps those of two blocks at a time.
+    """Divides a graph into blocks that need about `block_bytes` of weights, and keeps those of two
+    blocks at a time.
 
     ```
     device     compute k-2 | compute k-1                          | compute k
     network                | reduce-scatter k-2, all-gather k     | reduce-scatter k-1, all-gather k+1
     ```
 
-    TensorFlow frees a tensor after its last use. So a weight that is needed later, as by the backward pass, is gathered again.
+    TensorFlow frees a tensor after its last use. So a weight that is needed later, as by the
+    backward pass, is gathered again.
     """
 
     def __init__(self, collectives: ShardCollectives, block_bytes: int) -> None:
@@ -81,17 +88,25 @@ class Schedule:
         """The sum over all ranks. It is sent with the next block's gathers at the latest."""
         layout = Layout.of(shape, self.collectives.size)
         gradient.set_shape(shape)
-        total = Lazy(shape, layout, functools.partial(self.collectives.reduce_scatter, gradient, layout, number), is_update=True)
+        total = Lazy(
+            shape,
+            layout,
+            functools.partial(self.collectives.reduce_scatter, gradient, layout, number),
+            is_update=True,
+        )
         self._current.gradients.append(total)
         return total
 
     def add(self, op: tf.Operation) -> None:
         """Makes an operation part of the current block."""
-        if op.inputs and all(tensor.op.type != "Switch" for tensor in op.inputs):  # nothing may wait for a branch not taken
+        # Nothing may wait for a branch not taken.
+        if op.inputs and all(tensor.op.type != "Switch" for tensor in op.inputs):
             self._current.operations.append(op)
 
     def start_of_block(self) -> list[tf.Operation]:
-        """What an operation on whole weights waits for; XLA would otherwise compile two blocks into one, and not prefetch."""
+        """What an operation on whole weights waits for; XLA would otherwise compile two blocks into
+        one, and not prefetch.
+        """
         return self._previous.end if is_compiled() else self._prefetch_after
 
     def _gather(self, value: Lazy) -> tf.Tensor:
@@ -106,7 +121,15 @@ class Schedule:
         for gradient in self._previous.gradients:
             self.shard(gradient, gradient.layout)
         # Only the last operations: one that another waits for cannot be fused with the next.
-        last = [op for op in self._current.operations if not any(tensor.consumers() for tensor in op.outputs)]
+        last = [
+            op
+            for op in self._current.operations
+            if not any(tensor.consumers() for tensor in op.outputs)
+        ]
         with tf.device(self._current.operations[-1].device):
             self._current.end = [end_segment(last or self._current.operations[-1:])]
-        self._prefetch_after, self._previous, self._current = self._previous.end, self._current, _Block()
+        self._prefetch_after, self._previous, self._current = (
+            self._previous.end,
+            self._current,
+            _Block(),
+        )

@@ -30,7 +30,8 @@ _Result = TypeVar("_Result")
 class StageWeightSharding(WeightSharding):
     """Shards the weights and optimizer state of each stage over its replicas.
 
-    In `evaluate` and `predict` every rank runs all layers, so for those the weights are sharded over all ranks.
+    In `evaluate` and `predict` every rank runs all layers, so for those the weights are sharded
+    over all ranks.
 
     Args:
         runner: The strategy's.
@@ -39,10 +40,14 @@ class StageWeightSharding(WeightSharding):
         fusion_bytes: The size of a block of gathered weights.
     """
 
-    def __init__(self, runner: StepRunner, coordinator: Coordinator, stages: int, fusion_bytes: int) -> None:
+    def __init__(
+        self, runner: StepRunner, coordinator: Coordinator, stages: int, fusion_bytes: int
+    ) -> None:
         super().__init__(runner, coordinator, [range(runner.group.size)], fusion_bytes)
         replicas = list(zip(*pipelines_of(runner.group.size, stages), strict=True))
-        self._place = next(place for place, ranks in enumerate(replicas) if runner.group.rank in ranks)
+        self._place = next(
+            place for place, ranks in enumerate(replicas) if runner.group.rank in ranks
+        )
         self._of_stage = ShardCollectives(runner.context, [()], runner.group.split(replicas))
         self._pipeline: keras.Model | None = None
         self._jit: Jit = False
@@ -72,13 +77,16 @@ class StageWeightSharding(WeightSharding):
         self._pipeline, self._jit, self._collectives = model, jit, self._of_stage
         try:
             with tf.init_scope():
-                self._store.register(sharded_among(training_variables_of(model)))  # those of other stages too
+                # Those of other stages too.
+                self._store.register(sharded_among(training_variables_of(model)))
             yield
         finally:
             self._pipeline, self._jit, self._collectives = None, False, of_all
 
     def begin_step(self) -> bool:
-        return (self._pipeline is not None and not tf.config.functions_run_eagerly()) or super().begin_step()
+        return (
+            self._pipeline is not None and not tf.config.functions_run_eagerly()
+        ) or super().begin_step()
 
     def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
         if not tf.executing_eagerly():
@@ -96,29 +104,57 @@ class StageWeightSharding(WeightSharding):
         return mark(stashed, UNSTASH, variable.shape) if sharded_among([variable]) else stashed
 
     def _arrangement(self, variables: Sequence[Sharded]) -> list[tuple[Sharded, int, int]]:
-        """Each variable, with its number of shards and this rank's among them in the step that is traced."""
+        """Each variable, with its number of shards and this rank's among them in the step that is
+        traced.
+        """
         size, place = self._collectives.size, self._collectives.place
-        return [(each, size, place if self._pipeline is None or _stage_of(each) == self._place else size) for each in variables]
+        return [
+            (
+                each,
+                size,
+                place if self._pipeline is None or _stage_of(each) == self._place else size,
+            )
+            for each in variables
+        ]
 
     def _copy(
-        self, graph: tf.Graph, inputs: Sequence[Value], used: Sequence[Sharded], unsharded: Sequence[Sharded]
+        self,
+        graph: tf.Graph,
+        inputs: Sequence[Value],
+        used: Sequence[Sharded],
+        unsharded: Sequence[Sharded],
     ) -> tuple[list[tf.Tensor], set[Sharded]]:
         for each, size, place in self._arrangement(used):
             each.arrange(size, place)
         if not self._jit:
             return super()._copy(graph, inputs, used, unsharded)
         # The passes are compiled only now, since gathers cut them into segments.
-        partitioner = Partitioner(Schedule(self._collectives, self._fusion_bytes), {each.shape for each in used}, unsharded)
+        partitioner = Partitioner(
+            Schedule(self._collectives, self._fusion_bytes),
+            {each.shape for each in used},
+            unsharded,
+        )
 
         def copy() -> list[tf.Tensor]:
-            captured = [each if isinstance(each, Sharded) else tf.compat.v1.get_default_graph().capture(each) for each in inputs]
+            captured = [
+                each
+                if isinstance(each, Sharded)
+                else tf.compat.v1.get_default_graph().capture(each)
+                for each in inputs
+            ]
             return partitioner.run(graph, captured, compiles_only_passes=True)
 
         devices = tf.distribute.get_strategy().extended.worker_devices
-        return run_compiled(copy, devices, self._jit, self._context.log_fallback, is_repeatable=False), partitioner.written
+        return run_compiled(
+            copy, devices, self._jit, self._context.log_fallback, is_repeatable=False
+        ), partitioner.written
 
-    def _preparation(self, used: Sequence[Sharded], written: Collection[Sharded]) -> Callable[[], None]:
-        variables = used if self._pipeline is None else sharded_among(training_variables_of(self._pipeline))
+    def _preparation(
+        self, used: Sequence[Sharded], written: Collection[Sharded]
+    ) -> Callable[[], None]:
+        variables = (
+            used if self._pipeline is None else sharded_among(training_variables_of(self._pipeline))
+        )
         arrangement = self._arrangement(variables)
 
         def prepare() -> None:
@@ -130,4 +166,7 @@ class StageWeightSharding(WeightSharding):
 
 
 def _stage_of(each: Sharded) -> int:
-    return cast(Movable, placement_of(cast(tf.Variable, each.variable()).tfdist_slot_of) if each.is_slot else each).stage
+    return cast(
+        Movable,
+        placement_of(cast(tf.Variable, each.variable()).tfdist_slot_of) if each.is_slot else each,
+    ).stage

@@ -67,7 +67,11 @@ class Sharded(Placement):
         self.is_on_device = self.is_changed = True
         self.assign(read_copy(copy))
         copy._distributed_container = self.variable  # or TensorFlow would ask the handle for it
-        copy.handle.tfdist_sharded, copy.__class__, variable.__class__ = self, _Intercepted, _Mirrored
+        copy.handle.tfdist_sharded, copy.__class__, variable.__class__ = (
+            self,
+            _Intercepted,
+            _Mirrored,
+        )
         set_placement([variable], self)
 
     def _create_shard(self) -> tf.Variable:
@@ -92,7 +96,9 @@ class Sharded(Placement):
         if self.is_on_device:
             return tf.raw_ops.ReadVariableOp(resource=self.handle, dtype=self.dtype)
         with tf.device("CPU:0"):
-            return self._on_host() if self._on_host else tf.convert_to_tensor(self.store.gather(self))
+            return (
+                self._on_host() if self._on_host else tf.convert_to_tensor(self.store.gather(self))
+            )
 
     def assign(self, value: tf.Tensor) -> None:
         if tuple(value.shape) != self.shape:
@@ -102,7 +108,13 @@ class Sharded(Placement):
             value = tf.identity(value)
             lowest = float(tf.reduce_min(value)) if self.is_slot else None
             constant = lowest if self.is_slot and lowest == float(tf.reduce_max(value)) else None
-        read = _filled(self.shape, constant, self.dtype) if constant is not None else spilled(value) if self.is_slot else None
+        read = (
+            _filled(self.shape, constant, self.dtype)
+            if constant is not None
+            else spilled(value)
+            if self.is_slot
+            else None
+        )
         self.drop_whole()
         self._on_host, self.constant, self.is_changed = read or (lambda: value), constant, True
 
@@ -114,7 +126,9 @@ class Sharded(Placement):
 
     def drop_whole(self) -> None:
         if self.is_on_device and self.variable() is not None:
-            tf.raw_ops.AssignVariableOp(resource=self.handle, value=tf.zeros([0, *self.shape[1:]], self.dtype))
+            tf.raw_ops.AssignVariableOp(
+                resource=self.handle, value=tf.zeros([0, *self.shape[1:]], self.dtype)
+            )
         self._on_host, self.constant, self.is_on_device, self.is_changed = None, None, False, False
 
     def release(self) -> None:
@@ -141,7 +155,10 @@ class Sharded(Placement):
         self.set_shard(values)
 
     def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
-        tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=tf.reshape(tf.cast(values, self.dtype), self.shard_shape))
+        tf.raw_ops.AssignVariableOp(
+            resource=self.shard.handle,
+            value=tf.reshape(tf.cast(values, self.dtype), self.shard_shape),
+        )
 
     def note_use(self, *, in_step: bool) -> None:
         """Refuses a function that needs it both whole and sharded."""
@@ -151,8 +168,8 @@ class Sharded(Placement):
         graph.tfdist_sharded_uses = getattr(graph, "tfdist_sharded_uses", {})
         if graph.tfdist_sharded_uses.setdefault(self.order, in_step) != in_step:
             raise UnsupportedStepError(
-                "One tf.function cannot use a sharded variable both inside and outside of `strategy.run`. Move that code into "
-                "the step, or into a function of its own.",
+                "One tf.function cannot use a sharded variable both inside and outside of "
+                "`strategy.run`. Move that code into the step, or into a function of its own.",
                 variable=self.name,
                 function=graph.name,
             )
@@ -163,7 +180,9 @@ def _filled(shape: tuple[int, ...], constant: float, dtype: tf.DType) -> Callabl
 
 
 def spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
-    """Loaded optimizer state is several times the size of the weights, so it waits for the next step in a temporary file."""
+    """Loaded optimizer state is several times the size of the weights, so it waits for the next
+    step in a temporary file.
+    """
     shape, dtype = value.shape, value.dtype.as_numpy_dtype
     folder = tempfile.TemporaryDirectory(prefix="tfdist-state-")
     path = f"{folder.name}/values"
@@ -177,7 +196,10 @@ def spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
 
 
 class _Mirrored(MirroredVariable):
-    """The variable that Keras holds. Under mixed precision Keras 2 wraps it in an object of a subclass, as `_variable`."""
+    """The variable that Keras holds.
+
+    Under mixed precision Keras 2 wraps it in an object of a subclass, as `_variable`.
+    """
 
     @property
     def tfdist_placement(self) -> Placement:
@@ -192,7 +214,10 @@ class _Mirrored(MirroredVariable):
 
 
 class _Intercepted(ResourceVariable):
-    """The device's copy of a sharded variable. Every operation on a variable asks for its handle."""
+    """The device's copy of a sharded variable.
+
+    Every operation on a variable asks for its handle.
+    """
 
     @property
     def handle(self) -> tf.Tensor:
@@ -225,21 +250,37 @@ class _Intercepted(ResourceVariable):
             return self._handle.tfdist_sharded.read()
         return super()._read_variable_op(no_copy)
 
-    def assign(self, value: object, use_locking: object = None, name: str | None = None, read_value: bool = True) -> object:
+    def assign(
+        self,
+        value: object,
+        use_locking: object = None,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if not self._is_off_device():
             return super().assign(value, use_locking, name, read_value)
         self._handle.tfdist_sharded.assign(tf.convert_to_tensor(value, self.dtype))
         return self if read_value else None
 
     def assign_add(self, delta: object, *args: object, **kwargs: object) -> object:
-        return self.assign(self + delta) if self._is_off_device() else super().assign_add(delta, *args, **kwargs)
+        return (
+            self.assign(self + delta)
+            if self._is_off_device()
+            else super().assign_add(delta, *args, **kwargs)
+        )
 
     def assign_sub(self, delta: object, *args: object, **kwargs: object) -> object:
-        return self.assign(self - delta) if self._is_off_device() else super().assign_sub(delta, *args, **kwargs)
+        return (
+            self.assign(self - delta)
+            if self._is_off_device()
+            else super().assign_sub(delta, *args, **kwargs)
+        )
 
 
 def _materialize_in_each_call(sharded: Sharded) -> None:
-    """Not when the function is traced: Keras traces layers only to learn their shapes, and steps may run between two calls."""
+    """Not when the function is traced: Keras traces layers only to learn their shapes, and steps
+    may run between two calls.
+    """
     sharded.note_use(in_step=False)
     graph = tf.compat.v1.get_default_graph()
     while graph.is_control_flow_graph or is_compiled(graph):
@@ -252,4 +293,6 @@ def _materialize_in_each_call(sharded: Sharded) -> None:
         return unused
 
     with graph.as_default():
-        graph.capture_call_time_value(materialize, tf.TensorSpec([]), f"tfdist_sharded_{sharded.order}", default_value=unused)
+        graph.capture_call_time_value(
+            materialize, tf.TensorSpec([]), f"tfdist_sharded_{sharded.order}", default_value=unused
+        )

@@ -10,7 +10,9 @@ _log = logging.getLogger(__name__)
 
 
 class Notices:
-    """Logs each line once for each model, though steps are traced for each replica, and run eagerly again and again."""
+    """Logs each line once for each model, though steps are traced for each replica, and run eagerly
+    again and again.
+    """
 
     def __init__(self) -> None:
         self._logged: weakref.WeakKeyDictionary[object, set[str]] = weakref.WeakKeyDictionary()
@@ -18,8 +20,8 @@ class Notices:
     def warn(self, model: object | None, reason: str) -> None:
         if self._is_new(model, reason):
             _log.warning(
-                "The step of %s may differ from that of one process: %s. To specify whether the replicas' gradients are averaged "
-                "or summed, and silence this warning, %s.",
+                "The step of %s may differ from that of one process: %s. To specify whether the "
+                "replicas' gradients are averaged or summed, and silence this warning, %s.",
                 "a custom training loop" if model is None else type(model).__name__,
                 reason,
                 OVERRIDE,
@@ -27,7 +29,10 @@ class Notices:
 
     def log_loss(self, model: object, decision: str) -> None:
         if self._is_new(model, decision):
-            message = "A loss of %s is %s; its gradients are scaled to those of one process. No change is needed."
+            message = (
+                "A loss of %s is %s; its gradients are scaled to those of one process. No change "
+                "is needed."
+            )
             notice(_log, message, type(model).__name__, decision)
 
     def log_fallback(self, model: object | None, reason: str) -> None:

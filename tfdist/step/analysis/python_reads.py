@@ -1,4 +1,6 @@
-"""Records what the user's Python code takes out of a step's tensors, where the analysis cannot follow it."""
+"""Records what the user's Python code takes out of a step's tensors, where the analysis cannot
+follow it.
+"""
 
 import contextlib
 import sys
@@ -36,9 +38,15 @@ def _patched(*replacements: tuple[object, str, object]) -> Iterator[None]:
 
 
 def _is_called_by_user() -> bool:
-    """Whether the caller's caller is the user's code, possibly through `keras.ops.shape` or its like."""
+    """Whether the caller's caller is the user's code, possibly through `keras.ops.shape` or its
+    like.
+    """
     frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_code.co_name in ("shape", "int_shape", "size", "ndim") and tf.executing_eagerly():
+    while (
+        frame.f_back is not None
+        and frame.f_code.co_name in ("shape", "int_shape", "size", "ndim")
+        and tf.executing_eagerly()
+    ):
         frame = frame.f_back
     return not is_library_module(frame.f_globals.get("__name__", ""))
 
@@ -69,25 +77,44 @@ def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]
         return wrapper
 
     def branching(tensor: tf.Tensor) -> bool:
-        if (current := current_corrector()) is not None and _is_called_by_user() and not current.peek(tensor).is_invariant:
+        if (
+            (current := current_corrector()) is not None
+            and _is_called_by_user()
+            and not current.peek(tensor).is_invariant
+        ):
             step.branched.add(values_util.get_current_replica_id_as_int())
-            current.replica.warn("Python chooses a path by the replica's samples, after which nothing is all-reduced")
+            current.replica.warn(
+                "Python chooses a path by the replica's samples, after which nothing is all-reduced"
+            )
         return truth(tensor)
 
     # Eagerly, `tf.size` makes a constant of a shape in Python, where it could not be followed.
-    def size_by_op(value: object, name: str | None = None, optimize: bool = True, out_type: tf.DType = tf.int32) -> tf.Tensor:
+    def size_by_op(
+        value: object, name: str | None = None, optimize: bool = True, out_type: tf.DType = tf.int32
+    ) -> tf.Tensor:
         is_eager = isinstance(value, cls) and tf.executing_eagerly()
-        return tf.raw_ops.Size(input=value, out_type=out_type) if is_eager else size(value, name, optimize, out_type)
+        return (
+            tf.raw_ops.Size(input=value, out_type=out_type)
+            if is_eager
+            else size(value, name, optimize, out_type)
+        )
 
-    # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of replicas is not recognized.
-    def converting(multiply: Callable[[tf.Tensor, object], tf.Tensor]) -> Callable[[tf.Tensor, object], tf.Tensor]:
+    # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of
+    # replicas is not recognized.
+    def converting(
+        multiply: Callable[[tf.Tensor, object], tf.Tensor],
+    ) -> Callable[[tf.Tensor, object], tf.Tensor]:
         return lambda tensor, other: multiply(tensor, as_tensor(other, tensor.dtype))
 
     reads = {name: vars(cls)[name] for name in _READS}
     return _patched(
         *((tf.Tensor, name, converting(vars(tf.Tensor)[name])) for name in ("__mul__", "__rmul__")),
-        *((cls, name, property(recording(f.__get__)) if isinstance(f, property) else recording(f)) for name, f in reads.items()),
+        *(
+            (cls, name, property(recording(f.__get__)) if isinstance(f, property) else recording(f))
+            for name, f in reads.items()
+        ),
         (cls, "__bool__", branching),
         (array_ops, "size_internal", size_by_op),
-        (execute, "execute", execute.execute_with_callbacks),  # operations that miss the fast path must reach the `Recorder` too
+        # Operations that miss the fast path must reach the `Recorder` too.
+        (execute, "execute", execute.execute_with_callbacks),
     )

@@ -17,9 +17,20 @@ class StepReplica:
     """Implements `dataflow.conversions.Replica`; its methods are called in the replica's thread."""
 
     def __init__(
-        self, context: StepContext, step: Step, inputs: InputTracker, reads: ReplicaCountReads, all_reduce: AllReduce
+        self,
+        context: StepContext,
+        step: Step,
+        inputs: InputTracker,
+        reads: ReplicaCountReads,
+        all_reduce: AllReduce,
     ) -> None:
-        self._context, self._step, self._inputs, self._reads, self._all_reduce = context, step, inputs, reads, all_reduce
+        self._context, self._step, self._inputs, self._reads, self._all_reduce = (
+            context,
+            step,
+            inputs,
+            reads,
+            all_reduce,
+        )
         self.averages, self.warn, self.log = step.averages, context.warn, context.log_loss
         self.warn_of_slices = context.warn_of_slices
 
@@ -30,7 +41,11 @@ class StepReplica:
     @property
     def index(self) -> int | tf.Tensor:
         group = self._context.group
-        return self._context.replica if group.is_isolated else group.local_shards()[0][self._context.replica]
+        return (
+            self._context.replica
+            if group.is_isolated
+            else group.local_shards()[0][self._context.replica]
+        )
 
     @property
     def static_count(self) -> int | None:
@@ -71,8 +86,13 @@ class StepReplica:
 
     def all_reduce(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> list[tf.Tensor]:
-            totals = self._all_reduce([list(strategy.experimental_local_results(value)) for value in values])
-            return [cross_device_ops.simple_broadcast(*pair, always_mirrored=True) for pair in zip(totals, values, strict=True)]
+            totals = self._all_reduce(
+                [list(strategy.experimental_local_results(value)) for value in values]
+            )
+            return [
+                cross_device_ops.simple_broadcast(*pair, always_mirrored=True)
+                for pair in zip(totals, values, strict=True)
+            ]
 
         totals = list(tf.distribute.get_replica_context().merge_call(merged, args=tuple(tensors)))
         for total, tensor in zip(totals, tensors, strict=True):
@@ -81,6 +101,8 @@ class StepReplica:
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
         def merged(strategy: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-            return self._context.group.all_gather_samples(strategy.experimental_local_results(value))
+            return self._context.group.all_gather_samples(
+                strategy.experimental_local_results(value)
+            )
 
         return tf.distribute.get_replica_context().merge_call(merged, args=(tensor,))

@@ -18,21 +18,36 @@ def user_frame() -> FrameType | None:
         frame = frame.f_back
     if frame is not None and frame.f_code.co_name == "scale_regularization_loss":
         return frame  # TensorFlow's function, which divides on the user's behalf
-    return None if frame is None or is_library_module(frame.f_globals.get("__name__", "")) else frame
+    return (
+        None if frame is None or is_library_module(frame.f_globals.get("__name__", "")) else frame
+    )
 
 
 class ReplicaCountReads:
-    """Hands the number of replicas to the user's code, and remembers the readings that may hide in a constant."""
+    """Hands the number of replicas to the user's code, and remembers the readings that may hide in
+    a constant.
+    """
 
     def __init__(self) -> None:
         self._of_program: list[Reading] = []
-        self._of_models: weakref.WeakKeyDictionary[object, list[Reading]] = weakref.WeakKeyDictionary()
+        self._of_models: weakref.WeakKeyDictionary[object, list[Reading]] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def read(self, replicas: int, frame: FrameType, model: object | None) -> int:
-        """The number, for a frame that runs in a step of `model`, or outside of any if that is None."""
+        """The number, for a frame that runs in a step of `model`, or outside of any if that is
+        None.
+        """
         owner = frame.f_locals.get("self") if model is None else model
-        readings = self._of_models.setdefault(owner, []) if hasattr(type(owner), "train_step") else self._of_program
-        readings[:] = [*[each for each in readings if not each.is_explained][:_LIMIT], Reading(replicas)]
+        readings = (
+            self._of_models.setdefault(owner, [])
+            if hasattr(type(owner), "train_step")
+            else self._of_program
+        )
+        readings[:] = [
+            *[each for each in readings if not each.is_explained][:_LIMIT],
+            Reading(replicas),
+        ]
         return replica_count(readings[-1])
 
     def unexplained(self, model: object) -> Literal["", "program", "model"]:

@@ -24,12 +24,15 @@ Batch = tuple[object, ...]
 """The arguments of `Strategy.run`."""
 
 
-def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
+def run_analyzed(
+    step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int
+) -> _Result:
     """Calls `run`, which runs the replicas on a batch.
 
-    In a graph, the batch size is hidden from Python if the step allows it. `x.shape[0]` would be a constant like any other, and a
-    sum divided by it could not be told from a sum divided by the global batch size. TensorFlow inlines the function that hides it,
-    and knows the shapes again when it optimizes the graph.
+    In a graph, the batch size is hidden from Python if the step allows it. `x.shape[0]` would be a
+    constant like any other, and a sum divided by it could not be told from a sum divided by the
+    global batch size. TensorFlow inlines the function that hides it, and knows the shapes again
+    when it optimizes the graph.
     """
     step.is_analyzed = True
     if tf.executing_eagerly():
@@ -37,7 +40,10 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
         with recording_eager_reads(step):
             return run(batch)
     first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
-    is_static = any(isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None for each in first)
+    is_static = any(
+        isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None
+        for each in first
+    )
     try:
         # A layer keeps the shape that it is built for, so that must be the real one.
         if not (is_static and has_unbuilt_layers(step.model)):
@@ -51,10 +57,14 @@ def run_analyzed(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_
     return run(batch)
 
 
-def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int) -> _Result:
+def _with_hidden_batch_size(
+    step: Step, run: Callable[[Batch], _Result], batch: Batch, num_local: int
+) -> _Result:
     local = tuple(distribute_utils.select_replica(replica, batch) for replica in range(num_local))
     flat = tf.nest.flatten(local)
-    indices = [index for index, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank]
+    indices = [
+        index for index, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank
+    ]
     notes = graph_state()
     before = dict(notes)
 
@@ -66,7 +76,9 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
         step.restart()  # a function that creates variables is traced twice
         reset_notes()
         given = dict(zip(indices, tensors, strict=True))
-        hidden = tf.nest.pack_sequence_as(local, [given.get(index, each) for index, each in enumerate(flat)])
+        hidden = tf.nest.pack_sequence_as(
+            local, [given.get(index, each) for index, each in enumerate(flat)]
+        )
         with recording_batch_size_reads(step):
             result = run(distribute_utils.regroup(hidden))
         if step.has_read_sizes:
@@ -80,7 +92,8 @@ def _with_hidden_batch_size(step: Step, run: Callable[[Batch], _Result], batch: 
         reset_notes()
         raise
     if barrier is not None:
-        notes["barrier"] = barrier  # what the outer graph sends after the step needs no barrier of its own
+        # What the outer graph sends after the step needs no barrier of its own.
+        notes["barrier"] = barrier
     return result
 
 
@@ -90,12 +103,19 @@ def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callab
     def run(*args: object, **kwargs: object) -> object:
         label_samples((args, kwargs))
         corrector = Corrector(replica)
-        with using(corrector), corrector.sources.recorder.recording() if tf.executing_eagerly() else contextlib.nullcontext():
+        with (
+            using(corrector),
+            corrector.sources.recorder.recording()
+            if tf.executing_eagerly()
+            else contextlib.nullcontext(),
+        ):
             try:
                 return _correct_outputs(corrector, step, fn(*args, **kwargs))
             except ValueError as error:
                 # Keras puts what a loss raises into an error of its own, about shapes.
-                raise (error.__cause__ if isinstance(error.__cause__, UnsupportedStepError) else error)  # noqa: B904
+                raise (
+                    error.__cause__ if isinstance(error.__cause__, UnsupportedStepError) else error
+                )  # noqa: B904
 
     return run
 
@@ -115,21 +135,33 @@ def _label_component(value: object) -> None:
     elif isinstance(value, tf.SparseTensor):
         for component in (value.indices, value.values):
             label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
-        label(value.dense_shape, Dependence(Form.SIZE, degrees=(1.0, *[0.0] * ((value.shape.rank or 1) - 1))))
+        label(
+            value.dense_shape,
+            Dependence(Form.SIZE, degrees=(1.0, *[0.0] * ((value.shape.rank or 1) - 1))),
+        )
 
 
 def _correct_outputs(corrector: Corrector, step: Step, outputs: object) -> object:
-    """Predictions become those of one process, and the logs of a custom step values whose weighted average is."""
+    """Predictions become those of one process, and the logs of a custom step values whose weighted
+    average is.
+    """
     if step.is_prediction:
-        return tf.nest.map_structure(lambda each: corrector.exact(each).tensor if isinstance(each, tf.Tensor) else each, outputs)
+        return tf.nest.map_structure(
+            lambda each: corrector.exact(each).tensor if isinstance(each, tf.Tensor) else each,
+            outputs,
+        )
     if step.model is None or not step.averages or not isinstance(outputs, Mapping):
         return outputs
     with using(None):
         metrics = step.model.get_metrics_result().keys()
     logs = {name: value for name, value in outputs.items() if isinstance(value, tf.Tensor)}
-    found = {name: corrector.for_average(value).tensor for name, value in logs.items() if name not in metrics}
-    # The results of the model's metrics are computed from their state over all replicas anyway; but Keras 3 has a metric "loss"
-    # also for a step that never updates it.
+    found = {
+        name: corrector.for_average(value).tensor
+        for name, value in logs.items()
+        if name not in metrics
+    }
+    # The results of the model's metrics are computed from their state over all replicas anyway; but
+    # Keras 3 has a metric "loss" also for a step that never updates it.
     corrector.sources.reads_metrics = False
     if "loss" in logs.keys() & metrics:
         found["loss"] = corrector.for_average(logs["loss"]).tensor

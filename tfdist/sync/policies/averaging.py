@@ -19,7 +19,15 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import copies, first_copy, optimizer_variables, optimizers_of, unwrap
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import UnsupportedError
-from tfdist.state.placement import Owned, PARTIAL, PER_RANK, Placement, placement_of, REPLICATED, set_placement
+from tfdist.state.placement import (
+    Owned,
+    PARTIAL,
+    PER_RANK,
+    Placement,
+    placement_of,
+    REPLICATED,
+    set_placement,
+)
 from tfdist.state.store import assign
 from tfdist.state.training_state import training_variables
 from tfdist.step.features import optimizer_features
@@ -31,17 +39,26 @@ _Result = TypeVar("_Result")
 
 
 class WeightAveraging(LocalStepPolicy):
-    """Ends a round by applying the mean change of the weights to those of its start, directly or through an outer optimizer."""
+    """Ends a round by applying the mean change of the weights to those of its start, directly or
+    through an outer optimizer.
+    """
 
     has_local_state = True
     _sync: LocalSGD | FederatedAveraging
 
     def __init__(self, sync: LocalSGD | FederatedAveraging, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        if self._group.ranks_per_model > 1 and Feature.GLOBAL_CLIPPING in optimizer_features(sync.outer_optimizer):
-            message = "Each stage has an outer optimizer of its own, which cannot clip by the global norm: use `clipnorm`."
+        if self._group.ranks_per_model > 1 and Feature.GLOBAL_CLIPPING in optimizer_features(
+            sync.outer_optimizer
+        ):
+            message = (
+                "Each stage has an outer optimizer of its own, which cannot clip by the global "
+                "norm: use `clipnorm`."
+            )
             raise UnsupportedError(message, outer_optimizer=type(sync.outer_optimizer).__name__)
-        self._outers: weakref.WeakKeyDictionary[keras.Model, list[OuterOptimizer]] = weakref.WeakKeyDictionary()
+        self._outers: weakref.WeakKeyDictionary[keras.Model, list[OuterOptimizer]] = (
+            weakref.WeakKeyDictionary()
+        )
         self._weights: list[tf.Variable] = []
         self._start: list[tf.Tensor] = []
         self._has_local_slots = False
@@ -52,11 +69,19 @@ class WeightAveraging(LocalStepPolicy):
 
     def join(self, model: keras.Model) -> None:
         self._model = model
-        weights = [first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights]
+        weights = [
+            first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights
+        ]
         outers, parts = self._outers.get(model, []), self._fragments()
-        is_same = len(outers) == len(parts) and all(o.fits(weights[p]) for o, p in zip(outers, parts, strict=True))
-        if self._sync.outer_optimizer is not None and weights and not is_same:  # some layers may have been frozen
-            self._outers[model] = [OuterOptimizer(self._sync.outer_optimizer, [*map(tf.identity, weights[p])]) for p in parts]
+        is_same = len(outers) == len(parts) and all(
+            o.fits(weights[p]) for o, p in zip(outers, parts, strict=True)
+        )
+        # Some layers may have been frozen.
+        if self._sync.outer_optimizer is not None and weights and not is_same:
+            self._outers[model] = [
+                OuterOptimizer(self._sync.outer_optimizer, [*map(tf.identity, weights[p])])
+                for p in parts
+            ]
 
     @contextlib.contextmanager
     def sharing_state(self) -> Iterator[None]:
@@ -76,37 +101,59 @@ class WeightAveraging(LocalStepPolicy):
         self._weights = [unwrap(weight) for weight in model.trainable_weights]
         self._start = [tf.identity(first_copy(weight)) for weight in self._held]
         for optimizer in optimizers_of(model):
-            features = {**optimizer_features(optimizer), Feature.LOCAL_WEIGHTS: type(self._sync).__name__}
+            features = {
+                **optimizer_features(optimizer),
+                Feature.LOCAL_WEIGHTS: type(self._sync).__name__,
+            }
             if not any(placement_of(slot) is PARTIAL for slot in optimizer_state(optimizer)):
-                features[Feature.DGC] = None  # where all layers are below `dense_below`, it is momentum SGD
+                # Where all layers are below `dense_below`, it is momentum SGD.
+                features[Feature.DGC] = None
             check_compatible(features)
         self._localize_slots()
 
     def _slots(self) -> list[tf.Variable]:
         """The state of all optimizers that rounds do not average."""
         averaged = set(map(id, self._moving_averages()))
-        found = [slot for each in optimizers_of(self._model) for slot in (*optimizer_state(each), *_loss_scale_state(each))]
+        found = [
+            slot
+            for each in optimizers_of(self._model)
+            for slot in (*optimizer_state(each), *_loss_scale_state(each))
+        ]
         return [slot for slot in found if id(slot) not in averaged]
 
     def _moving_averages(self) -> list[tf.Variable]:
-        """Those of `use_ema`. They are linear in the weights, so their mean is the moving average of the mean weights."""
+        """Those of `use_ema`.
+
+        They are linear in the weights, so their mean is the moving average of the mean weights.
+        """
         inner = [each for optimizer in optimizers_of(self._model) for each in nested(optimizer)]
-        found = [average for each in inner for average in vars(each).get("_model_variables_moving_average", ())]
+        found = [
+            average
+            for each in inner
+            for average in vars(each).get("_model_variables_moving_average", ())
+        ]
         return [unwrap(average) for average in found if average is not None]
 
     def _statistics(self) -> list[tf.Variable]:
-        return list({id(each): each for each in (*super()._statistics(), *self._moving_averages())}.values())
+        return list(
+            {id(each): each for each in (*super()._statistics(), *self._moving_averages())}.values()
+        )
 
     def _localize_slots(self) -> None:
         for slot in self._slots():
-            if isinstance(placement := placement_of(slot), Owned) and not self._runner.recovery.is_elastic:
+            if (
+                isinstance(placement := placement_of(slot), Owned)
+                and not self._runner.recovery.is_elastic
+            ):
                 placement.key = PER_RANK.key  # its owners on different hosts have different values
             elif placement is REPLICATED:
                 set_placement([slot], PER_RANK)
         self._has_local_slots = True
 
     def _localize_weights(self) -> None:
-        """Marks what differs by rank after a round's first step, which may have built the optimizer."""
+        """Marks what differs by rank after a round's first step, which may have built the
+        optimizer.
+        """
         if self.steps == 1 or placement_of(self._weights[0]).key != PER_RANK.key:
             self._place_weights(PER_RANK)
             self._localize_slots()
@@ -114,7 +161,9 @@ class WeightAveraging(LocalStepPolicy):
     def _place_weights(self, placement: Placement) -> None:
         """Except those that a pipeline over ranks has placed."""
         weights = [*self._weights, *self._moving_averages()]
-        set_placement([each for each in weights if not isinstance(placement_of(each), Owned)], placement)
+        set_placement(
+            [each for each in weights if not isinstance(placement_of(each), Owned)], placement
+        )
 
     def _fragments(self) -> list[slice]:
         """The weights of each outer optimizer."""
@@ -126,7 +175,10 @@ class WeightAveraging(LocalStepPolicy):
         super()._end_round()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        return [share * (start - first_copy(weight)) for start, weight in zip(self._start, self._held, strict=True)]
+        return [
+            share * (start - first_copy(weight))
+            for start, weight in zip(self._start, self._held, strict=True)
+        ]
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         new = [start - delta for start, delta in zip(self._start, totals, strict=True)]
@@ -152,15 +204,19 @@ class WeightAveraging(LocalStepPolicy):
             slots = [each for each in training_variables(self._model) if id(each) not in weights]
             set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
             self._runner.initial_values.broadcast(slots)
-            for slot in () if self._runner.recovery.is_elastic else slots:  # there the updater knows the holders
-                if isinstance(placement := placement_of(slot), Owned):  # also the owners on other hosts take the first host's
+            # There the updater knows the holders.
+            for slot in () if self._runner.recovery.is_elastic else slots:
+                # Also the owners on other hosts take the first host's.
+                if isinstance(placement := placement_of(slot), Owned):
                     placement.gather_into(slot, self._group, copies(slot))
                     set_placement([slot], REPLICATED)
             self._has_local_slots = False
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         slots = {f"outer{i}": slot.numpy() for i, slot in enumerate(self.variables())}
-        start = {f"round{i}": value.numpy() for i, value in enumerate(self._start if self.steps else [])}
+        start = {
+            f"round{i}": value.numpy() for i, value in enumerate(self._start if self.steps else [])
+        }
         return {**super().state_dict(model), **start, **slots}
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
@@ -176,14 +232,20 @@ class WeightAveraging(LocalStepPolicy):
     def _checkpoint_tag(self) -> str:
         outer, fragments = self._sync.outer_optimizer, getattr(self._sync, "fragments", 1)
         parts = f" of {fragments} fragments" if fragments > 1 else ""
-        return f"{super()._checkpoint_tag()}{parts}" + (f" with {type(outer).__name__}" if outer is not None else "")
+        return f"{super()._checkpoint_tag()}{parts}" + (
+            f" with {type(outer).__name__}" if outer is not None else ""
+        )
 
 
 class OuterOptimizer:
-    """A copy of the user's optimizer, outside of any strategy; its gradient is the mean change of the weights in a round."""
+    """A copy of the user's optimizer, outside of any strategy; its gradient is the mean change of
+    the weights in a round.
+    """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, start: list[tf.Tensor]) -> None:
-        self._optimizer = without_strategy(lambda: type(optimizer).from_config(optimizer.get_config()))
+        self._optimizer = without_strategy(
+            lambda: type(optimizer).from_config(optimizer.get_config())
+        )
         self._variables = without_strategy(lambda: [tf.Variable(value) for value in start])
 
     def fits(self, start: list[tf.Tensor]) -> bool:
@@ -209,17 +271,25 @@ def restored(own: tf.Tensor, saved: np.ndarray) -> tf.Tensor:
 
 
 def optimizer_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """An optimizer's variables without the learning rate, which callbacks set, and the loss scale."""
+    """An optimizer's variables without the learning rate, which callbacks set, and the loss
+    scale.
+    """
     rate = rate_variable(optimizer) if has_rate_variable(optimizer) else None
     others = {id(rate), *map(id, _loss_scale_state(optimizer))}
     return [slot for slot in optimizer_variables(optimizer) if id(slot) not in others]
 
 
 def _loss_scale_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    return [optimizer.scale_variable, optimizer.good_steps] if hasattr(optimizer, "scale_variable") else []
+    return (
+        [optimizer.scale_variable, optimizer.good_steps]
+        if hasattr(optimizer, "scale_variable")
+        else []
+    )
 
 
 def without_strategy(function: Callable[[], _Result]) -> _Result:
-    """Calls a function in a new thread, which is in no strategy's scope, so that it creates plain variables."""
+    """Calls a function in a new thread, which is in no strategy's scope, so that it creates plain
+    variables.
+    """
     with concurrent.futures.ThreadPoolExecutor(1) as thread:
         return thread.submit(function).result()

@@ -35,11 +35,13 @@ _log = logging.getLogger(__name__)
 class LocalStepPolicy(SyncPolicy):
     """Lets ranks take the steps of a `fit` without waiting for each other.
 
-    It counts the steps, and synchronizes metrics and statistics at the end of an epoch and before any other use of the model.
-    A subclass keeps the weights equal: through `exchange` in each step, or through `_deltas` and `_apply` after each round.
+    It counts the steps, and synchronizes metrics and statistics at the end of an epoch and before
+    any other use of the model. A subclass keeps the weights equal: through `exchange` in each step,
+    or through `_deltas` and `_apply` after each round.
 
     Attributes:
-        has_local_state: Whether each rank has its own weights and optimizer state between synchronizations.
+        has_local_state: Whether each rank has its own weights and optimizer state between
+            synchronizations.
         exchanges: The number of synchronizations.
         exchange_s: How long this rank has waited for them.
         handed_bytes: What this rank has passed to all-reduces, before compression.
@@ -48,10 +50,21 @@ class LocalStepPolicy(SyncPolicy):
     has_local_steps, has_local_state = True, False
 
     def __init__(self, sync: Sync, runner: StepRunner) -> None:
-        if type(self)._deltas is LocalStepPolicy._deltas and type(self).exchange is LocalStepPolicy.exchange:
-            message = "A sync policy must keep the ranks' weights equal: override `exchange`, or `_deltas` and `_apply`."
+        if (
+            type(self)._deltas is LocalStepPolicy._deltas
+            and type(self).exchange is LocalStepPolicy.exchange
+        ):
+            message = (
+                "A sync policy must keep the ranks' weights equal: override `exchange`, or "
+                "`_deltas` and `_apply`."
+            )
             raise UsageError(message, policy=type(self).__name__)
-        self._sync, self._runner, self._group, self._peers = sync, runner, runner.group, runner.data_parallel
+        self._sync, self._runner, self._group, self._peers = (
+            sync,
+            runner,
+            runner.group,
+            runner.data_parallel,
+        )
         self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
         self._residuals = ReducerState()  # the model's, from its first step on
         self._elastic_groups: list[ElasticSubgroup] = []
@@ -59,12 +72,19 @@ class LocalStepPolicy(SyncPolicy):
         self._checked_at, self._exchange_deltas = 0, TracedExchange(runner)
         if sync.features.get(Feature.BACKGROUND_SYNC):
             self._background = self._split_elastic(by_host=False)
-            if self._background is None and (self._group.compresses or self._group.ranks_per_model > 1):
-                self._background = self._group.split_reducer(self._peers.within([range(self._group.size)]))
+            if self._background is None and (
+                self._group.compresses or self._group.ranks_per_model > 1
+            ):
+                self._background = self._group.split_reducer(
+                    self._peers.within([range(self._group.size)])
+                )
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
-        self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = weakref.WeakKeyDictionary()
-        # Counted in the graph: a callback, or the end of the data, may prevent a step that Keras has announced.
+        self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = (
+            weakref.WeakKeyDictionary()
+        )
+        # Counted in the graph: a callback, or the end of the data, may prevent a step that Keras
+        # has announced.
         self._counts = host_variable([0, 0], tf.int64)
 
     @property
@@ -81,7 +101,10 @@ class LocalStepPolicy(SyncPolicy):
         return self._sync.features
 
     def counters(self) -> dict[str, float]:
-        return {name: float(getattr(self, name)) for name in ("exchanges", "staleness", "exchange_s", "handed_bytes")}
+        return {
+            name: float(getattr(self, name))
+            for name in ("exchanges", "staleness", "exchange_s", "handed_bytes")
+        }
 
     def is_local_step(self, call: Call | None) -> bool:
         return self.is_draining or (self._is_stepping and call is not None and call.method == "fit")
@@ -93,7 +116,9 @@ class LocalStepPolicy(SyncPolicy):
         if (call := current_call()) is not None:
             if pipeline_features(call.model):  # its stages write to their own copies, unseen
                 variables = [*variables, *statistics_of(call.model)]
-            self._written.setdefault(call.model, {}).update({id(variable): variable for variable in variables})
+            self._written.setdefault(call.model, {}).update(
+                {id(variable): variable for variable in variables}
+            )
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         self._was_interrupted = False
@@ -101,20 +126,36 @@ class LocalStepPolicy(SyncPolicy):
         _forget_shared_trace(arguments["self"])
 
     def _period(self, model: keras.Model) -> int:
-        """`end_steps` has work only after multiples of this many steps; 0 if it has none within an epoch."""
+        """`end_steps` has work only after multiples of this many steps; 0 if it has none within an
+        epoch.
+        """
         return 0
 
     def _shorten_executions(self, model: keras.Model) -> None:
-        """Lowers `steps_per_execution` to a divisor of the period, since an execution cannot be interrupted."""
-        given = 1 if getattr(model, "steps_per_execution", None) is None else int(model.steps_per_execution)
-        period = 1 if pipeline_features(model) else self._period(model)  # a pipeline runs an execution as one step
+        """Lowers `steps_per_execution` to a divisor of the period, since an execution cannot be
+        interrupted.
+        """
+        given = (
+            1
+            if getattr(model, "steps_per_execution", None) is None
+            else int(model.steps_per_execution)
+        )
+        # A pipeline runs an execution as one step.
+        period = 1 if pipeline_features(model) else self._period(model)
         if period and getattr(model, "autotune_steps_per_execution", False):  # Keras 2
             model.autotune_steps_per_execution = False
         if period % given:
             model.steps_per_execution = steps = max(n for n in range(1, given) if period % n == 0)
-            model.train_function = model.test_function = model.predict_function = None  # Keras 3 traces the number
+            # Keras 3 traces the number.
+            model.train_function = model.test_function = model.predict_function = None
             if self._group.rank == 0:
-                notice(_log, "`sync` works between executions: steps_per_execution is lowered from %d to %d.", given, steps)
+                notice(
+                    _log,
+                    "`sync` works between executions: steps_per_execution is lowered from %d to "
+                    "%d.",
+                    given,
+                    steps,
+                )
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         self.synchronize()
@@ -147,7 +188,9 @@ class LocalStepPolicy(SyncPolicy):
         self.synchronize()
 
     def synchronize(self) -> None:
-        """Gives all ranks the same model, and metrics over all samples, if any local step is pending."""
+        """Gives all ranks the same model, and metrics over all samples, if any local step is
+        pending.
+        """
         if self.steps:
             self._drain()
             self._end_round()
@@ -169,7 +212,9 @@ class LocalStepPolicy(SyncPolicy):
         share = self._group.round_barrier(self._purpose, self.samples)
         deltas, written = self._deltas(share), list(map(self._peers.held, self._statistics()))
         values = [_contribution(variable, share) for variable in written]
-        self.handed_bytes += sum(value.shape.num_elements() * value.dtype.size for value in [*deltas, *values])
+        self.handed_bytes += sum(
+            value.shape.num_elements() * value.dtype.size for value in [*deltas, *values]
+        )
         totals = self._exchange_deltas(deltas, self._residuals)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
@@ -178,13 +223,18 @@ class LocalStepPolicy(SyncPolicy):
         self._apply(totals)
 
     def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
-        """Starts the all-reduce of what `pack_weighted` returned; each number has its own residuals."""
+        """Starts the all-reduce of what `pack_weighted` returned.
+
+        Each number has its own residuals.
+        """
         if len(packed) == 1:  # a stage has no weight of this fragment
             return resolved(packed)
         self.handed_bytes += packed.nbytes
         if self._background is None:
             return self._runner.begin_exchange(packed)
-        return self._background.begin_weighted(packed, self._residuals.within(f"{number}, {packed.nbytes} bytes"))
+        return self._background.begin_weighted(
+            packed, self._residuals.within(f"{number}, {packed.nbytes} bytes")
+        )
 
     def _split_elastic(self, *, by_host: bool) -> ElasticSubgroup | None:
         subgroup = self._runner.recovery.split(by_host=by_host, repair=self._repair)
@@ -209,17 +259,26 @@ class LocalStepPolicy(SyncPolicy):
             self._residuals.rescale(0.0)
 
     def _statistics(self) -> list[tf.Variable]:
-        """The metrics and statistics that steps write, in the order of tracing, which is the same on all ranks."""
+        """The metrics and statistics that steps write, in the order of tracing, which is the same
+        on all ranks.
+        """
         if self._model is None:
             return []
-        trained = {id(unwrap(weight)) for weight in self._model.trainable_weights}  # a constraint writes these too
-        return [variable for variable in self._written.get(self._model, {}).values() if id(variable) not in trained]
+        # A constraint writes these too.
+        trained = {id(unwrap(weight)) for weight in self._model.trainable_weights}
+        return [
+            variable
+            for variable in self._written.get(self._model, {}).values()
+            if id(variable) not in trained
+        ]
 
     def _purpose(self) -> str:
         return f"exchange after {self.steps} steps"
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        """What this rank all-reduces at the end of a round, given its share of the round's samples."""
+        """What this rank all-reduces at the end of a round, given its share of the round's
+        samples.
+        """
         return []
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
@@ -234,10 +293,15 @@ class LocalStepPolicy(SyncPolicy):
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         """The state that a checkpoint needs besides variables; all ranks must call it."""
-        saved = {"way": np.array(self._checkpoint_tag()), "round": self._peers.all_gather_stacked(self._counts.numpy())}
+        saved = {
+            "way": np.array(self._checkpoint_tag()),
+            "round": self._peers.all_gather_stacked(self._counts.numpy()),
+        }
         for index, statistic in _untrained_weights(self._model).items():
             if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
-                saved[f"statistic{index}"] = self._peers.all_gather_stacked(first_copy(self._peers.held(statistic)).numpy())
+                saved[f"statistic{index}"] = self._peers.all_gather_stacked(
+                    first_copy(self._peers.held(statistic)).numpy()
+                )
         return saved | ({"cut off": np.array(True)} if self._is_cut_off else {})
 
     def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
@@ -248,35 +312,50 @@ class LocalStepPolicy(SyncPolicy):
         if str(saved.get("way", tag)) == tag:
             self._restore(model, saved)
         elif saved["round"][:, 0].any():
-            message = "Only the same `sync` can resume in the middle of a round: use it, or a checkpoint of an epoch's end."
+            message = (
+                "Only the same `sync` can resume in the middle of a round: use it, or a "
+                "checkpoint of an epoch's end."
+            )
             raise CheckpointError(message, sync=tag, saved_with=str(saved["way"]))
 
     def _checkpoint_tag(self) -> str:
-        """Names the settings that must be the same to resume; stored in checkpoints, so it must never change."""
+        """Names the settings that must be the same to resume; stored in checkpoints, so it must
+        never change.
+        """
         return type(self._sync).__name__
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         """With another number of ranks, a new round starts."""
-        self._residuals = self._runner.compression_state.of_model(model).within("sync")  # the round may end before any step
+        # The round may end before any step.
+        self._residuals = self._runner.compression_state.of_model(model).within("sync")
         for subgroup in self._elastic_groups if "cut off" in saved else ():
             subgroup.stop()
         counts, rank = saved["round"], self._peers.rank
         is_same_size = len(counts) == self._peers.size
         self._counts.assign(counts[rank] if is_same_size else [0, 0])
         for index, statistic in _untrained_weights(model).items():
-            if is_same_size and f"statistic{index}" in saved and self._peers.held(statistic) is statistic:
+            if (
+                is_same_size
+                and f"statistic{index}" in saved
+                and self._peers.held(statistic) is statistic
+            ):
                 assign(statistic, saved[f"statistic{index}"][rank])
 
 
 def _forget_shared_trace(model: keras.Model) -> None:
-    """Keras 2 and pipelines have one trace for the local steps of `fit` and the synchronous ones of `train_on_batch`."""
+    """Keras 2 and pipelines have one trace for the local steps of `fit` and the synchronous ones of
+    `train_on_batch`.
+    """
     if not KERAS_3 or pipeline_features(model):
         model.train_function = None
-        getattr(model, "tfdist_discard", lambda: None)()  # batches that an error has left in flight would keep the trace
+        # Batches that an error has left in flight would keep the trace.
+        getattr(model, "tfdist_discard", lambda: None)()
 
 
 def statistics_of(model: keras.Model) -> list[tf.Variable]:
-    """The weights that layers update themselves, as batch normalization does; not those of frozen layers."""
+    """The weights that layers update themselves, as batch normalization does; not those of frozen
+    layers.
+    """
     return [weight for weight in _untrained_weights(model).values() if not weight.trainable]
 
 

@@ -20,29 +20,40 @@ from tfdist.sync.federated_averaging import FederatedAveraging
 
 
 class ClientInput(BatchSource):
-    """The batch source of a round: this rank's clients, one after the other. Unless they are simulated, `given` is the only one.
+    """The batch source of a round: this rank's clients, one after the other.
 
-    A client's shuffle order depends only on how many rounds it has taken part in, on any rank and before any resumption.
+    Unless they are simulated, `given` is the only one.
+
+    A client's shuffle order depends only on how many rounds it has taken part in, on any rank and
+    before any resumption.
 
     Attributes:
-        rank: This rank's index among the `size` ranks that share the round's clients; None if it has none to train.
+        rank: This rank's index among the `size` ranks that share the round's clients; None if it
+            has none to train.
     """
 
     elements: Elements = "whole batches"
     is_per_rank = True
 
-    def __init__(self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]) -> None:
+    def __init__(
+        self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]
+    ) -> None:
         self._sync, self._round, self._is_simulated = sync, round_number, sync.clients is not None
         self._clients = list(sync.clients) if sync.clients is not None else [given]
         self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
         self.rank: int | None = 0
         self.size, self._counted_rounds = 1, round_number()
-        self._missed: collections.Counter[int] = collections.Counter()  # each client's rounds that this process has not read
+        # Each client's rounds that this process has not read.
+        self._missed: collections.Counter[int] = collections.Counter()
         self._replayed: set[int] = set()
         shuffles = list(map(reshuffles_of, self._clients))
         users = collections.Counter(each for found in shuffles for each in found)
         self._shuffled = {client for client, found in enumerate(shuffles) if found}
-        self._sharing = {client for client, found in enumerate(shuffles) if any(users[each] > 1 for each in found)}
+        self._sharing = {
+            client
+            for client, found in enumerate(shuffles)
+            if any(users[each] > 1 for each in found)
+        }
 
     @property
     def client_datasets(self) -> list[tf.data.Dataset]:
@@ -57,7 +68,9 @@ class ClientInput(BatchSource):
         """The steps that each local client takes in a round."""
         found = [self._sync.local_epochs * _count_batches(dataset) for dataset in self._clients]
         if not all(found):
-            raise InvalidArgumentError("Each client must have samples.", empty_client=found.index(0), rank=self.rank)
+            raise InvalidArgumentError(
+                "Each client must have samples.", empty_client=found.index(0), rank=self.rank
+            )
         return found
 
     def sampled(self, round_number: int) -> list[int]:
@@ -71,7 +84,9 @@ class ClientInput(BatchSource):
         drawn = sorted(set(self.sampled(self._round())) - set(without))
         if self.rank is None or not self._is_simulated:
             return [] if self.rank is None else drawn
-        return assign_clients({client: self.steps[client] for client in drawn}, self.size)[self.rank]
+        return assign_clients({client: self.steps[client] for client in drawn}, self.size)[
+            self.rank
+        ]
 
     def checksum(self) -> int:
         """Identifies these clients and their numbers of steps."""
@@ -85,16 +100,30 @@ class ClientInput(BatchSource):
         """The batches of some clients in a round; one empty batch if there is no client."""
         datasets, epochs = [self._clients[client] for client in clients], self._sync.local_epochs
         if epochs > 1:  # the options keep tf.data from fusing a shuffle with the repeat
-            datasets = [dataset.with_options(tf.data.Options()).repeat(epochs) for dataset in datasets]
-        # With an empty first part, the iterators that Keras creates and never reads reshuffle nothing.
-        datasets.insert(0, tf.data.Dataset.from_tensors(tf.nest.map_structure(empty_like, self._spec)).take(0 if clients else 1))
+            datasets = [
+                dataset.with_options(tf.data.Options()).repeat(epochs) for dataset in datasets
+            ]
+        # With an empty first part, the iterators that Keras creates and never reads reshuffle
+        # nothing.
+        datasets.insert(
+            0,
+            tf.data.Dataset.from_tensors(tf.nest.map_structure(empty_like, self._spec)).take(
+                0 if clients else 1
+            ),
+        )
         # The spec has no batch size, which avoids a retrace for a client's last batch.
-        parts = [tf.data.experimental.from_variant(tf.data.experimental.to_variant(each), self._spec) for each in datasets]
+        parts = [
+            tf.data.experimental.from_variant(tf.data.experimental.to_variant(each), self._spec)
+            for each in datasets
+        ]
         return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
 
     def fast_forward(self, clients: Iterable[int]) -> None:
-        """Reshuffles some clients' data as the earlier rounds did that this process has not read."""
-        _, epochs = self.steps, int(self._sync.local_epochs)  # counting may read the data, which comes first in any run
+        """Reshuffles some clients' data as the earlier rounds did that this process has not
+        read.
+        """
+        # Counting may read the data, which comes first in any run.
+        _, epochs = self.steps, int(self._sync.local_epochs)
         for number in range(self._counted_rounds, self._round()) if self._shuffled else ():
             self._missed.update(self.sampled(number))
         self._counted_rounds = self._round()
@@ -103,7 +132,11 @@ class ClientInput(BatchSource):
             for _ in range(self._missed[client]):
                 self._missed[client] -= 1
                 for _ in range(epochs):
-                    replay_pass(dataset, uncounted_iterator, reads=must_read(dataset, is_first=client not in self._replayed))
+                    replay_pass(
+                        dataset,
+                        uncounted_iterator,
+                        reads=must_read(dataset, is_first=client not in self._replayed),
+                    )
                     self._replayed.add(client)
                 if epochs > 1:  # `repeat` creates one more after its last pass
                     with tf.device("CPU:0"):
@@ -115,7 +148,9 @@ class ClientInput(BatchSource):
         self._missed.subtract(clients)
 
     def end_reading(self, iterator: tf.data.Iterator) -> None:
-        """Reads past the last batch, which may reshuffle, and would otherwise depend on prefetching."""
+        """Reads past the last batch, which may reshuffle, and would otherwise depend on
+        prefetching.
+        """
         if self._shuffled:
             iterator.get_next_as_optional()
 
@@ -126,5 +161,7 @@ class ClientInput(BatchSource):
 def _count_batches(dataset: tf.data.Dataset) -> int:
     count = int(dataset.cardinality())
     if count == tf.data.INFINITE_CARDINALITY:
-        raise InvalidArgumentError("The dataset of a client must be finite: remove `repeat()`.", cardinality="infinite")
+        raise InvalidArgumentError(
+            "The dataset of a client must be finite: remove `repeat()`.", cardinality="infinite"
+        )
     return count if count >= 0 else int(dataset.reduce(0, lambda before, *batch: before + 1))

@@ -25,7 +25,13 @@ from tfdist.state.store import assign, Snapshot
 from tfdist.state.training_state import training_variables
 from tfdist.step.runner import StepRunner
 from tfdist.sync.federated_averaging import FederatedAveraging
-from tfdist.sync.policies.averaging import optimizer_state, OuterOptimizer, restored, WeightAveraging, without_strategy
+from tfdist.sync.policies.averaging import (
+    optimizer_state,
+    OuterOptimizer,
+    restored,
+    WeightAveraging,
+    without_strategy,
+)
 from tfdist.sync.policies.base import statistics_of
 from tfdist.sync.policies.clients import ClientInput
 from tfdist.sync.policies.server_ema import check_ema, update_ema
@@ -37,7 +43,8 @@ class FederatedRounds(WeightAveraging):
     """Trains this rank's clients one after the other, each from the weights of the round."""
 
     has_client_data = True
-    repeats_round = True  # whether a checkpoint within a round resumes at its start, since ranks had other clients
+    # Whether a checkpoint within a round resumes at its start, since ranks had other clients.
+    repeats_round = True
     _sync: FederatedAveraging
     _input: ClientInput
 
@@ -45,14 +52,22 @@ class FederatedRounds(WeightAveraging):
         super().__init__(sync, runner)
         self._rounds, self._finished_samples = host_variable(0, tf.int64), 0
         self._is_in_round = False
-        self._taken: list[int] | None = None  # this rank's clients, while it can take over those of a lost rank
-        ranks_are_clients = bool(sync.features[Feature.RANK_CLIENTS])  # reading `clients` would create them too early
-        self._has_own_data = ranks_are_clients and (self._group.size > 1 or runner.recovery.is_elastic)
-        self._client_ends: list[int] = []  # the step of the round at which each unfinished client ends
+        # This rank's clients, while it can take over those of a lost rank.
+        self._taken: list[int] | None = None
+        # Reading `clients` would create them too early.
+        ranks_are_clients = bool(sync.features[Feature.RANK_CLIENTS])
+        self._has_own_data = ranks_are_clients and (
+            self._group.size > 1 or runner.recovery.is_elastic
+        )
+        # The step of the round at which each unfinished client ends.
+        self._client_ends: list[int] = []
         self._client_state: Snapshot = []  # while resuming or retraining
         self._totals: list[tf.Tensor] = []
-        self._averages: list[tf.Tensor] = []  # of `use_ema` when the round began; empty if the optimizer was not built
-        self._initial_slots: weakref.WeakKeyDictionary[keras.optimizers.Optimizer, list[tf.Tensor]] = weakref.WeakKeyDictionary()
+        # Of `use_ema` when the round began; empty if the optimizer was not built.
+        self._averages: list[tf.Tensor] = []
+        self._initial_slots: weakref.WeakKeyDictionary[
+            keras.optimizers.Optimizer, list[tf.Tensor]
+        ] = weakref.WeakKeyDictionary()
         self._anchors: dict[int, tf.Variable] = {}
 
     @property
@@ -64,40 +79,67 @@ class FederatedRounds(WeightAveraging):
         return self.steps if self._is_stepping or self.steps else None
 
     def variables(self) -> list[tf.Variable]:
-        return [*super().variables(), self._rounds] if self._runner.recovery.is_elastic else super().variables()
+        return (
+            [*super().variables(), self._rounds]
+            if self._runner.recovery.is_elastic
+            else super().variables()
+        )
 
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
             check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
             if self._runner.recovery.is_joining:
-                _log.warning("This worker joins as a new client. It has no rank yet: do not choose its data by `strategy.rank`.")
-        if self._sync.clients is None or not hasattr(self, "_input"):  # simulated clients continue their shuffles in the next `fit`
+                _log.warning(
+                    "This worker joins as a new client. It has no rank yet: do not choose its "
+                    "data by `strategy.rank`."
+                )
+        # Simulated clients continue their shuffles in the next `fit`.
+        if self._sync.clients is None or not hasattr(self, "_input"):
             self._input = ClientInput(self._sync, dataset, lambda: self._round)
         self._share_clients()
         return self._input
 
     def _share_clients(self) -> None:
-        """Notes the ranks of the next round while all agree on them; a joining worker takes part from its second round on."""
-        self._input.rank, self._input.size = None if self._runner.recovery.is_joining else self._peers.rank, self._peers.size
+        """Notes the ranks of the next round while all agree on them.
+
+        A joining worker takes part from its second round on.
+        """
+        self._input.rank, self._input.size = (
+            None if self._runner.recovery.is_joining else self._peers.rank,
+            self._peers.size,
+        )
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
         self.repeats_round, self._client_state = True, []
         if self._has_own_data and not KERAS_3:
-            raise UnsupportedError("FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__)
+            raise UnsupportedError(
+                "FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__
+            )
         if (split := arguments.get("validation_split")) and self._has_own_data:
-            raise InvalidArgumentError("All ranks must validate the same samples: use `validation_data`.", validation_split=split)
+            raise InvalidArgumentError(
+                "All ranks must validate the same samples: use `validation_data`.",
+                validation_split=split,
+            )
         if (steps := arguments.get("steps_per_epoch")) is not None:
-            raise InvalidArgumentError("Each client reads all its samples: omit `steps_per_epoch`.", steps_per_epoch=steps)
+            raise InvalidArgumentError(
+                "Each client reads all its samples: omit `steps_per_epoch`.", steps_per_epoch=steps
+            )
         if self._sync.clients is None:
             return
         if arguments.get("x") is not None:
-            message = "`fit` trains on the data of `clients`: call model.fit(epochs=...) without data."
-            raise InvalidArgumentError(message, x=type(arguments["x"]).__name__, clients=len(self._sync.clients))
+            message = (
+                "`fit` trains on the data of `clients`: call model.fit(epochs=...) without data."
+            )
+            raise InvalidArgumentError(
+                message, x=type(arguments["x"]).__name__, clients=len(self._sync.clients)
+            )
         arguments |= {"x": self._sync.clients[0], "shuffle": False}
 
     def _period(self, model: keras.Model) -> int:
-        return self._sync.local_epochs * math.gcd(*(max(int(client.cardinality()), 1) for client in self._sync.clients or ()))
+        return self._sync.local_epochs * math.gcd(
+            *(max(int(client.cardinality()), 1) for client in self._sync.clients or ())
+        )
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._is_in_round, self._taken = False, None
@@ -110,24 +152,35 @@ class FederatedRounds(WeightAveraging):
 
     def synchronize(self) -> None:
         if self._is_in_round:
-            message = "Within a round each client has its own weights: call `evaluate` and `predict` at the end of an epoch."
+            message = (
+                "Within a round each client has its own weights: call `evaluate` and `predict` "
+                "at the end of an epoch."
+            )
             raise UnsupportedError(message, round=self._round + 1)
         super().synchronize()
 
     def record_written(self, variables: list[tf.Variable]) -> None:
         super().record_written(variables)
         averaged = {id(weight) for weight in (*self._weights, *self._moving_averages())}
-        if others := [each.name for each in variables if isinstance(each, MirroredVariable) and id(each) not in averaged]:
+        if others := [
+            each.name
+            for each in variables
+            if isinstance(each, MirroredVariable) and id(each) not in averaged
+        ]:
             raise UnsupportedStepError(
-                "`train_step` must not write frozen weights: they would leak between clients.", written=others
+                "`train_step` must not write frozen weights: they would leak between clients.",
+                written=others,
             )
 
     def begin_epoch(self, model: keras.Model) -> int:
         if not (model.built and model.trainable_weights):
-            raise UnsupportedError("Clients start from the model's weights: build it before `fit`.", built=model.built)
+            raise UnsupportedError(
+                "Clients start from the model's weights: build it before `fit`.", built=model.built
+            )
         if others := extra_optimizers(model):
             raise UnsupportedError(
-                "FederatedAveraging resets only the compiled optimizer: use no other.", optimizers=len(others) + 1
+                "FederatedAveraging resets only the compiled optimizer: use no other.",
+                optimizers=len(others) + 1,
             )
         check_ema(model.optimizer)
         self._runner.initial_values.broadcast_new()
@@ -143,14 +196,23 @@ class FederatedRounds(WeightAveraging):
 
     def _begin_clients(self, clients: list[int]) -> None:
         self._input.begin_reading(clients)
-        self._client_ends = [self.steps + end for end in itertools.accumulate([self._input.steps[each] for each in clients] or [1])]
+        self._client_ends = [
+            self.steps + end
+            for end in itertools.accumulate([self._input.steps[each] for each in clients] or [1])
+        ]
         if self._taken is not None:
             self._taken += clients
 
     def _retrain_lost_clients(self, taken: list[int]) -> None:
-        """Shares out the round's clients that no remaining rank has taken. No callback sees their steps."""
-        self._runner.state.restore(self._client_state)  # another loss has undone what earlier retraining had counted
-        is_taken = self._group.all_gather_stacked(np.isin(range(len(self._input.steps)), taken).astype(np.int8), self._purpose())
+        """Shares out the round's clients that no remaining rank has taken.
+
+        No callback sees their steps.
+        """
+        # Another loss has undone what earlier retraining had counted.
+        self._runner.state.restore(self._client_state)
+        is_taken = self._group.all_gather_stacked(
+            np.isin(range(len(self._input.steps)), taken).astype(np.int8), self._purpose()
+        )
         if clients := self._input.clients(without=np.flatnonzero(is_taken.any(0)).tolist()):
             self._begin_clients(clients)
             with tf.device("CPU:0"):
@@ -164,7 +226,9 @@ class FederatedRounds(WeightAveraging):
 
     def common_steps(self) -> int:
         self._localize_weights()
-        return -int(self._group.all_reduce_max(-self._client_ends[-1], "count the steps of a round"))
+        return -int(
+            self._group.all_reduce_max(-self._client_ends[-1], "count the steps of a round")
+        )
 
     def end_steps(self) -> None:
         super().end_steps()
@@ -173,7 +237,10 @@ class FederatedRounds(WeightAveraging):
             self._client_ends.pop(0)
             samples, self._finished_samples = self.samples - self._finished_samples, self.samples
             if samples:
-                self._totals = [total + delta for total, delta in zip(self._totals, super()._deltas(samples), strict=True)]
+                self._totals = [
+                    total + delta
+                    for total, delta in zip(self._totals, super()._deltas(samples), strict=True)
+                ]
             self._reset_client()
 
     def _end_round(self) -> None:
@@ -189,14 +256,19 @@ class FederatedRounds(WeightAveraging):
         self._share_clients()
         if self._taken is not None:
             self._retrain_lost_clients(self._taken)
-        if seeds := self._seeds():  # ranks take different numbers of steps, and a checkpoint has one state for all
-            states = self._peers.all_gather_stacked(np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose())
+        # Ranks take different numbers of steps, and a checkpoint has one state for all.
+        if seeds := self._seeds():
+            states = self._peers.all_gather_stacked(
+                np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose()
+            )
             for seed, state in zip(seeds, states.max(0), strict=True):
                 assign(seed, state)
         super()._reduce_round()
 
     def _seeds(self) -> list[tf.Variable]:
-        seeds = [unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"]
+        seeds = [
+            unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"
+        ]
         return [seed for seed in seeds if self._peers.held(seed) is seed]
 
     def _round_variables(self) -> list[tf.Variable]:
@@ -206,24 +278,44 @@ class FederatedRounds(WeightAveraging):
         averages = set(map(id, self._moving_averages()))
         return [each for each in super()._statistics() if id(each) not in averages]
 
-    def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
+    def exchange(
+        self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None
+    ) -> list[tf.Tensor]:
         if not self._sync.proximal:
             return gradients
-        pulls = [self._sync.proximal * (first_copy(variable) - self._anchors[id(variable)]) for variable in variables]
-        return [tf.convert_to_tensor(gradient) + pull for gradient, pull in zip(gradients, pulls, strict=True)]
+        pulls = [
+            self._sync.proximal * (first_copy(variable) - self._anchors[id(variable)])
+            for variable in variables
+        ]
+        return [
+            tf.convert_to_tensor(gradient) + pull
+            for gradient, pull in zip(gradients, pulls, strict=True)
+        ]
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        saved, gather = {**super().state_dict(model), "rounds": np.array(self._round)}, self._peers.all_gather_stacked
+        saved, gather = (
+            {**super().state_dict(model), "rounds": np.array(self._round)},
+            self._peers.all_gather_stacked,
+        )
         if self.steps:
-            saved["clients"] = gather(np.array([self._input.checksum(), self._finished_samples], np.int64))
-            saved |= {f"total{i}": gather(total.numpy()) for i, total in enumerate(self._totals) if saved["clients"][:, 1].any()}
+            saved["clients"] = gather(
+                np.array([self._input.checksum(), self._finished_samples], np.int64)
+            )
+            saved |= {
+                f"total{i}": gather(total.numpy())
+                for i, total in enumerate(self._totals)
+                if saved["clients"][:, 1].any()
+            }
             saved |= {f"average{i}": average.numpy() for i, average in enumerate(self._averages)}
         return saved
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
-        """Within a round it is called twice: callbacks begin the epoch with the common weights, and then the clients continue."""
+        """Within a round it is called twice: callbacks begin the epoch with the common weights, and
+        then the clients continue.
+        """
         self._rounds.assign(int(saved["rounds"]))
-        self._input.fast_forward([] if self._sync.clients else [0])  # the next `fit` may read this rank's own data too
+        # The next `fit` may read this rank's own data too.
+        self._input.fast_forward([] if self._sync.clients else [0])
         if "clients" not in saved:
             super()._restore(model, saved)
             return
@@ -231,11 +323,20 @@ class FederatedRounds(WeightAveraging):
         if not self._is_in_round:
             differs = len(rows) != self._peers.size or rows[rank, 0] != self._input.checksum()
             self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
-            self._client_state = [] if self.repeats_round else self._runner.state.snapshot(training_variables(model))
-        for index, weight in enumerate([*map(unwrap, model.trainable_weights), *statistics_of(model)]):
+            self._client_state = (
+                [] if self.repeats_round else self._runner.state.snapshot(training_variables(model))
+            )
+        for index, weight in enumerate(
+            [*map(unwrap, model.trainable_weights), *statistics_of(model)]
+        ):
             assign(held := self._peers.held(weight), restored(held, saved[f"round{index}"]))
-        super()._restore(model, {**saved, "round": saved["round"][:0]})  # without any rank's own state
-        self._averages = [restored(own, saved[f"average{i}"]) for i, own in enumerate(self._averages) if f"average{i}" in saved]
+        # Without any rank's own state.
+        super()._restore(model, {**saved, "round": saved["round"][:0]})
+        self._averages = [
+            restored(own, saved[f"average{i}"])
+            for i, own in enumerate(self._averages)
+            if f"average{i}" in saved
+        ]
         self._reset_client()
         if self._is_in_round and not self.repeats_round:
             self._runner.state.restore(self._client_state)
@@ -243,27 +344,38 @@ class FederatedRounds(WeightAveraging):
             self._client_state, self._finished_samples = [], int(rows[rank, 1])
             self._client_ends = [end for end in self._client_ends if end > self.steps]
             if self._finished_samples:
-                self._totals = [restored(own, saved[f"total{i}"][rank]) for i, own in enumerate(self._totals)]
+                self._totals = [
+                    restored(own, saved[f"total{i}"][rank]) for i, own in enumerate(self._totals)
+                ]
 
     def _begin_round(self, model: keras.Model) -> None:
         super()._begin_round(model)
         trained = self._weights
         self._weights = [*trained, *statistics_of(model)]
         self._start = [tf.identity(first_copy(weight)) for weight in self._held]
-        self._averages = [tf.identity(first_copy(self._peers.held(average))) for average in self._moving_averages()]
+        self._averages = [
+            tf.identity(first_copy(self._peers.held(average)))
+            for average in self._moving_averages()
+        ]
         if model.optimizer not in self._initial_slots:
             slots = OuterOptimizer(model.optimizer, self._start[: len(trained)]).state()
             self._initial_slots[model.optimizer] = [tf.identity(slot) for slot in slots]
         if self._sync.proximal:
             for weight, value in zip(trained, self._start, strict=False):
                 if id(weight) not in self._anchors:
-                    self._anchors[id(weight)] = without_strategy(functools.partial(tf.Variable, value, trainable=False))
+                    self._anchors[id(weight)] = without_strategy(
+                        functools.partial(tf.Variable, value, trainable=False)
+                    )
                 self._anchors[id(weight)].assign(value)
 
     def _reset_client(self) -> None:
         for weight, value in zip(self._held, self._start, strict=True):
             assign(weight, value)
-        for slot, value in zip(optimizer_state(self._model.optimizer), self._initial_slots[self._model.optimizer], strict=True):
+        for slot, value in zip(
+            optimizer_state(self._model.optimizer),
+            self._initial_slots[self._model.optimizer],
+            strict=True,
+        ):
             if value.shape.num_elements():  # else it is of another stage
                 assign(slot, value)
         for average, value in zip(self._moving_averages(), self._averages, strict=False):

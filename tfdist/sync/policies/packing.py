@@ -24,7 +24,9 @@ def resolved(total: np.ndarray) -> Future[np.ndarray]:
 
 def pack(values: list[tf.Tensor]) -> tf.Tensor:
     """Flattens and concatenates values as float32."""
-    return tf.concat([tf.cast(tf.reshape(tf.convert_to_tensor(value), [-1]), tf.float32) for value in values], 0)
+    return tf.concat(
+        [tf.cast(tf.reshape(tf.convert_to_tensor(value), [-1]), tf.float32) for value in values], 0
+    )
 
 
 def pack_weighted(means: list[tf.Tensor], samples: int | tf.Tensor | None) -> tf.Tensor:
@@ -37,4 +39,7 @@ def unpack(packed: tf.Tensor, like: list[tf.Tensor]) -> list[tf.Tensor]:
     """Splits a buffer into tensors with the shapes and dtypes of `like`."""
     sizes = [value.shape.num_elements() for value in like]
     packed.set_shape([sum(sizes)])
-    return [tf.cast(tf.reshape(part, old.shape), old.dtype) for part, old in zip(tf.split(packed, sizes), like, strict=True)]
+    return [
+        tf.cast(tf.reshape(part, old.shape), old.dtype)
+        for part, old in zip(tf.split(packed, sizes), like, strict=True)
+    ]

@@ -24,15 +24,28 @@ from tfdist.xla.scopes import outside_xla
 
 
 class PeriodicAveraging(WeightAveraging):
-    """Ends a round after a fixed number of steps. With `scope="hosts"`, the ranks of a host all-reduce in every step."""
+    """Ends a round after a fixed number of steps.
+
+    With `scope="hosts"`, the ranks of a host all-reduce in every step.
+    """
 
     _sync: LocalSGD
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        hosts = self._peers.within(self._group.global_world.topology.groups) if sync.scope == "hosts" else ()
-        self._host_group = (self._split_elastic(by_host=True) or self._group.split(hosts)) if sync.scope == "hosts" else None
-        may_use_devices = isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
+        hosts = (
+            self._peers.within(self._group.global_world.topology.groups)
+            if sync.scope == "hosts"
+            else ()
+        )
+        self._host_group = (
+            (self._split_elastic(by_host=True) or self._group.split(hosts))
+            if sync.scope == "hosts"
+            else None
+        )
+        may_use_devices = (
+            isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
+        )
         self._device_group = self._group.split_on_devices(hosts) if may_use_devices else None
         self._is_local = self._is_traced_local = self._was_synchronous = False
         self._token = host_variable(0, tf.int64)
@@ -47,13 +60,17 @@ class PeriodicAveraging(WeightAveraging):
         self._is_traced_local = self._is_local
         return self._is_local
 
-    def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
+    def exchange(
+        self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None
+    ) -> list[tf.Tensor]:
         if self._host_group is None:
             return gradients
         if self._device_group is not None and isinstance(self._host_group, Subgroup):
             share = self._share_of_host(self._host_group, samples)
             with tf.device(self._group.device):
-                return unpack(self._all_reduce(pack(gradients) * share, self._device_group), gradients)
+                return unpack(
+                    self._all_reduce(pack(gradients) * share, self._device_group), gradients
+                )
         total = self._all_reduce(pack_weighted(gradients, samples), self._host_group)
         return unpack(total[:-1] / tf.maximum(total[-1], 1), gradients)
 
@@ -73,11 +90,17 @@ class PeriodicAveraging(WeightAveraging):
             return self._in_order(lambda: ranks.all_reduce(flat))
         if not self._runner.updater.is_partitioned:
             return self._in_order(lambda: self._runner.exchange_dense([flat], ranks)[0])
-        # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the new weights.
-        return tf.reshape(self._in_order(lambda: self._group.in_order(lambda name: ranks.all_reduce(flat, name))), flat.shape)
+        # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the
+        # new weights.
+        return tf.reshape(
+            self._in_order(lambda: self._group.in_order(lambda name: ranks.all_reduce(flat, name))),
+            flat.shape,
+        )
 
     def _in_order(self, collective: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only through a variable."""
+        """K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only
+        through a variable.
+        """
         if not any(Feature.KFAC in optimizer_features(each) for each in optimizers_of(self._model)):
             return collective()
         with outside_xla(), tf.device("CPU:0"):
@@ -89,25 +112,37 @@ class PeriodicAveraging(WeightAveraging):
         return result
 
     def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
-        """This rank's share of its host's samples. It is the step's barrier too: waiting here for a busy rank has no time-out."""
+        """This rank's share of its host's samples.
+
+        It is the step's barrier too: waiting here for a busy rank has no time-out.
+        """
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
         with outside_xla(), tf.device("CPU:0"), distinct(number):
             own = tf.cast(1 if samples is None else samples, tf.int64)
             # With a variable in it, Horovod's operation is not folded into a constant.
-            counts = self._in_order(lambda: ranks.all_gather(tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}"))
+            counts = self._in_order(
+                lambda: ranks.all_gather(
+                    tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}"
+                )
+            )
             return tf.cast(own / tf.maximum(tf.reduce_sum(counts[::2]), 1), tf.float32)
 
     def begin_steps(self, model: keras.Model) -> None:
         super().begin_steps(model)
         optimizers = optimizers_of(model) if self._sync.start_step else ()
-        iterations = max((int(tf.convert_to_tensor(optimizer.iterations)) for optimizer in optimizers), default=0)
-        is_local = bool(model.built and model.trainable_weights) and iterations >= self._sync.start_step
+        iterations = max(
+            (int(tf.convert_to_tensor(optimizer.iterations)) for optimizer in optimizers), default=0
+        )
+        is_local = (
+            bool(model.built and model.trainable_weights) and iterations >= self._sync.start_step
+        )
         if is_local != self._is_local:
             self._drain()
         self._is_local = is_local
         if self._runner.recovery.is_elastic and self._is_local == self._was_synchronous:
             self._was_synchronous = not self._is_local
-            if self._is_local:  # a rank that is behind after a failure can catch up only while the state is replicated
+            # A rank that is behind after a failure can catch up only while the state is replicated.
+            if self._is_local:
                 self._group.barrier(lambda: "begin local steps")
             else:
                 self.join(model)  # all ranks must have the variables that a joining worker expects

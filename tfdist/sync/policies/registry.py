@@ -12,7 +12,9 @@ from tfdist.sync.policies.stale import StaleGradients
 from tfdist.sync.policies.streaming import StreamingRounds
 
 POLICIES: dict[type[Sync], Callable[..., LocalStepPolicy]] = {
-    LocalSGD: lambda sync, runner: (StreamingRounds if sync.fragments > 1 else PeriodicAveraging)(sync, runner),
+    LocalSGD: lambda sync, runner: (StreamingRounds if sync.fragments > 1 else PeriodicAveraging)(
+        sync, runner
+    ),
     FederatedAveraging: FederatedRounds,
     BoundedStaleness: StaleGradients,
 }
@@ -20,8 +22,12 @@ POLICIES: dict[type[Sync], Callable[..., LocalStepPolicy]] = {
 
 
 def policy_for(sync: Sync) -> Callable[..., LocalStepPolicy]:
-    """The policy that is registered for the class of some settings, or for its nearest base class."""
+    """The policy that is registered for the class of some settings, or for its nearest base
+    class.
+    """
     for cls in type(sync).__mro__:
         if cls in POLICIES:
             return POLICIES[cls]
-    raise InvalidArgumentError(f"`sync` has no policy: register one in {__name__}.POLICIES.", sync=type(sync).__name__)
+    raise InvalidArgumentError(
+        f"`sync` has no policy: register one in {__name__}.POLICIES.", sync=type(sync).__name__
+    )

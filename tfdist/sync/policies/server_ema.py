@@ -1,4 +1,6 @@
-"""`use_ema` under federated averaging: a moving average of the common weights, with one update for each round."""
+"""`use_ema` under federated averaging: a moving average of the common weights, with one update for
+each round.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,12 @@ from tfdist.step.data_parallel import DataParallelGroup
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses to overwrite weights within a round."""
     for each in nested(optimizer):
-        if getattr(each, "use_ema", False) and (frequency := getattr(each, "ema_overwrite_frequency", None)):
+        if getattr(each, "use_ema", False) and (
+            frequency := getattr(each, "ema_overwrite_frequency", None)
+        ):
             raise UnsupportedError(
-                "FederatedAveraging averages over rounds, but `ema_overwrite_frequency` counts a client's steps: omit it.",
+                "FederatedAveraging averages over rounds, but `ema_overwrite_frequency` counts a "
+                "client's steps: omit it.",
                 ema_overwrite_frequency=frequency,
             )
 
@@ -27,10 +32,22 @@ def update_ema(model: keras.Model, peers: DataParallelGroup) -> None:
     """Moves the averages toward the weights, as one step of Keras does."""
     for optimizer in nested(model.optimizer):
         if averages := vars(optimizer).get("_model_variables_moving_average"):
-            found = [(averages[index_of(optimizer, weight)], weight) for weight in model.trainable_weights]
-            pairs = [(peers.held(unwrap(average)), peers.held(unwrap(weight))) for average, weight in found if average is not None]
-            # Keras 3 starts them at zero, and knows their first update by the step count, which each client resets.
-            is_first = KERAS_3 and not any(tf.math.count_nonzero(first_copy(average)) for average, _ in pairs)
+            found = [
+                (averages[index_of(optimizer, weight)], weight)
+                for weight in model.trainable_weights
+            ]
+            pairs = [
+                (peers.held(unwrap(average)), peers.held(unwrap(weight)))
+                for average, weight in found
+                if average is not None
+            ]
+            # Keras 3 starts them at zero, and knows their first update by the step count, which
+            # each client resets.
+            is_first = KERAS_3 and not any(
+                tf.math.count_nonzero(first_copy(average)) for average, _ in pairs
+            )
             momentum = 0.0 if is_first else optimizer.ema_momentum
             for average, weight in pairs:
-                assign(average, momentum * first_copy(average) + (1 - momentum) * first_copy(weight))
+                assign(
+                    average, momentum * first_copy(average) + (1 - momentum) * first_copy(weight)
+                )

@@ -16,11 +16,14 @@ from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_writer import all_gather_json
 from tfdist.sync.policies.base import LocalStepPolicy
 
-_PACKED = re.compile(r"sums|weights|(sent|then|square)[\d.]+")  # the keys of arrays that concatenate a stage's weights
+# The keys of arrays that concatenate a stage's weights.
+_PACKED = re.compile(r"sums|weights|(sent|then|square)[\d.]+")
 
 
 class StageState:
-    """Saves what one rank for each pipeline would, so any cut can resume; only all-reduces in flight need the same cut."""
+    """Saves what one rank for each pipeline would, so any cut can resume; only all-reduces in
+    flight need the same cut.
+    """
 
     has_local_steps = True
 
@@ -30,21 +33,36 @@ class StageState:
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Each array comes from the first stage that has more than a placeholder."""
         prefix, state = self._prefix(model), {}
-        own = {(prefix + key if _PACKED.fullmatch(key) else key): each for key, each in self._policy.state_dict(model).items()}
+        own = {
+            (prefix + key if _PACKED.fullmatch(key) else key): each
+            for key, each in self._policy.state_dict(model).items()
+        }
         specs = {key: (each.shape, each.dtype.str) for key, each in own.items()}
-        stages = all_gather_json(self._group, specs, "save the state of `sync`")[: self._group.ranks_per_model]
+        stages = all_gather_json(self._group, specs, "save the state of `sync`")[
+            : self._group.ranks_per_model
+        ]
         for key in {key for stage in stages for key in stage}:
-            source = int(np.argmax([math.prod(stage[key][0]) if key in stage else -1 for stage in stages]))
+            source = int(
+                np.argmax([math.prod(stage[key][0]) if key in stage else -1 for stage in stages])
+            )
             shape, dtype = stages[source][key]
-            empty = Shard(np.zeros(0, own[key].dtype if key in own else dtype), tuple(shape), range(0))
+            empty = Shard(
+                np.zeros(0, own[key].dtype if key in own else dtype), tuple(shape), range(0)
+            )
             state[key] = Shard.whole(own[key]) if source == self._group.rank else empty
         return state
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         prefix = self._prefix(model)
-        own = {key.removeprefix(prefix): each for key, each in state.items() if not _PACKED.fullmatch(key)}
+        own = {
+            key.removeprefix(prefix): each
+            for key, each in state.items()
+            if not _PACKED.fullmatch(key)
+        }
         self._policy.load_state_dict(model, own)
 
     def _prefix(self, model: keras.Model) -> str:
-        cut = zlib.crc32(str([unwrap(weight).tfdist_places for weight in model.trainable_weights]).encode())
+        cut = zlib.crc32(
+            str([unwrap(weight).tfdist_places for weight in model.trainable_weights]).encode()
+        )
         return f"stage {self._group.rank % self._group.ranks_per_model} of cut {cut:08x} "

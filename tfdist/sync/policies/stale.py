@@ -29,7 +29,9 @@ _CHECK_STEPS = 32  # between the barriers of an elastic job, in which all ranks 
 
 
 class StaleGradients(LocalStepPolicy):
-    """Starts the all-reduce of a step's gradients, and gives the optimizer the result of an earlier one."""
+    """Starts the all-reduce of a step's gradients, and gives the optimizer the result of an earlier
+    one.
+    """
 
     _sync: BoundedStaleness
 
@@ -44,23 +46,40 @@ class StaleGradients(LocalStepPolicy):
         self._in_flight, self._mean_squares = {}, {}
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        if completed and self._background is not None:  # its thread must not write residuals after `fit`, or run at exit
-            concurrent.futures.wait([each.total for sent in self._in_flight.values() for each in sent])
+        # Its thread must not write residuals after `fit`, or run at exit.
+        if completed and self._background is not None:
+            concurrent.futures.wait(
+                [each.total for sent in self._in_flight.values() for each in sent]
+            )
         super().on_fit_end(model, completed=completed)
 
-    def exchange(self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None) -> list[tf.Tensor]:
+    def exchange(
+        self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None
+    ) -> list[tf.Tensor]:
         packed = pack_weighted(gradients, samples)
-        weights = pack([first_copy(variable) for variable in variables]) if self._sync.compensation == "delay" else tf.zeros([0])
+        weights = (
+            pack([first_copy(variable) for variable in variables])
+            if self._sync.compensation == "delay"
+            else tf.zeros([0])
+        )
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
-        if pipeline_features(self._model).get(Feature.ASYNC_PIPELINE):  # each stage has a queue, which no other cut may resume
-            indices = {id(unwrap(weight)): index for index, weight in enumerate(self._model.trainable_weights)}
-            number = zlib.crc32(str([indices[id(unwrap(variable))] for variable in variables]).encode())
+        # Each stage has a queue, which no other cut may resume.
+        if pipeline_features(self._model).get(Feature.ASYNC_PIPELINE):
+            indices = {
+                id(unwrap(weight)): index
+                for index, weight in enumerate(self._model.trainable_weights)
+            }
+            number = zlib.crc32(
+                str([indices[id(unwrap(variable))] for variable in variables]).encode()
+            )
 
         def exchange(*arrays: np.ndarray) -> np.ndarray:
             return self._exchange_later(number, *map(np.array, arrays))
 
         with outside_xla():
-            delayed = tf.numpy_function(exchange, [packed, weights], tf.float32, name="tfdist_delay")
+            delayed = tf.numpy_function(
+                exchange, [packed, weights], tf.float32, name="tfdist_delay"
+            )
         return unpack(delayed, gradients)
 
     def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
@@ -73,9 +92,12 @@ class StaleGradients(LocalStepPolicy):
         self.exchanges += 1
         self.exchange_s += time.perf_counter() - start_s
         mean, before = total[:-1] / np.maximum(total[-1:], 1), self._mean_squares.get(number)
-        if self._sync.compensation == "delay" and not np.isfinite(mean).all():  # loss scaling skips it
+        # Loss scaling skips it.
+        if self._sync.compensation == "delay" and not np.isfinite(mean).all():
             return mean
-        gradient, self._mean_squares[number] = self._sync.correct(mean, weights, arrived.weights, before)
+        gradient, self._mean_squares[number] = self._sync.correct(
+            mean, weights, arrived.weights, before
+        )
         return gradient
 
     @property
@@ -100,36 +122,56 @@ class StaleGradients(LocalStepPolicy):
         """Starts as a `fit` does, from the mean weights and rank 0's optimizer state."""
         super()._repair()
         self._in_flight, self._mean_squares = {}, {}
-        trained, weights = list(map(unwrap, self._model.trainable_weights)), {id(unwrap(each)) for each in self._model.weights}
-        means = self._runner.exchange_deltas([first_copy(weight) / self._group.size for weight in trained])
+        trained, weights = (
+            list(map(unwrap, self._model.trainable_weights)),
+            {id(unwrap(each)) for each in self._model.weights},
+        )
+        means = self._runner.exchange_deltas(
+            [first_copy(weight) / self._group.size for weight in trained]
+        )
         for weight, mean in zip(trained, means, strict=True):
             assign(weight, mean)
-        self._runner.initial_values.broadcast([each for each in training_variables(self._model) if id(each) not in weights])
+        self._runner.initial_values.broadcast(
+            [each for each in training_variables(self._model) if id(each) not in weights]
+        )
 
     def end_epoch(self) -> None:
         super().end_epoch()
-        # Weights stay equal only if all gradients go through `exchange`: nothing else synchronizes them.
+        # Weights stay equal only if all gradients go through `exchange`: nothing else synchronizes
+        # them.
         fingerprint = 0
         for weight in self._model.trainable_weights:
-            fingerprint = zlib.crc32(first_copy(self._peers.held(unwrap(weight))).numpy().tobytes(), fingerprint)
+            fingerprint = zlib.crc32(
+                first_copy(self._peers.held(unwrap(weight))).numpy().tobytes(), fingerprint
+            )
         fingerprints = self._group.all_gather_stacked(np.array([fingerprint])).ravel().tolist()
         if fingerprints != fingerprints[: self._group.ranks_per_model] * self._peers.size:
             raise UnsupportedStepError(
-                "The weights of the ranks differ. With BoundedStaleness, `train_step` must pass its gradients to an optimizer "
-                "without all-reducing them itself.",
+                "The weights of the ranks differ. With BoundedStaleness, `train_step` must pass "
+                "its gradients to an optimizer without all-reducing them itself.",
                 fingerprints=fingerprints,
             )
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        in_flight = [(f"{number}.{index}", each) for number, sent in self._in_flight.items() for index, each in enumerate(sent)]
+        in_flight = [
+            (f"{number}.{index}", each)
+            for number, sent in self._in_flight.items()
+            for index, each in enumerate(sent)
+        ]
         saved = {f"sent{key}": each.total.result() for key, each in in_flight}
         saved |= {f"then{key}": each.weights for key, each in in_flight}
-        saved |= {f"square{number}": each for number, each in self._mean_squares.items() if each is not None}
+        saved |= {
+            f"square{number}": each
+            for number, each in self._mean_squares.items()
+            if each is not None
+        }
         return {**super().state_dict(model), **saved}
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         super()._restore(model, saved)
-        self._mean_squares = {int(name[6:]): value for name, value in saved.items() if name.startswith("square")}
+        self._mean_squares = {
+            int(name[6:]): value for name, value in saved.items() if name.startswith("square")
+        }
         self._model, self._in_flight = model, {}
         keys = [name.removeprefix("sent") for name in saved if name.startswith("sent")]
         for key in sorted(keys, key=lambda key: int(key.partition(".")[2])):

@@ -1,4 +1,6 @@
-"""The sync policy of `LocalSGD(fragments=)`: streaming synchronization, which overlaps with the steps."""
+"""The sync policy of `LocalSGD(fragments=)`: streaming synchronization, which overlaps with the
+steps.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,17 @@ from tfdist.sync.policies.periodic import PeriodicAveraging
 
 
 class StreamingRounds(PeriodicAveraging):
-    """Starts the all-reduce of one fragment of the weights, and applies its result when the next fragment is due."""
+    """Starts the all-reduce of one fragment of the weights, and applies its result when the next
+    fragment is due.
+    """
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
         self._slices: list[slice] = []
         self._in_flight: InFlight | None = None
         self._turns, self._has_diverged = 0, False
-        self._sent_at: list[tuple[int, int]] = []  # the counts of steps and samples when each fragment was last sent
+        # The counts of steps and samples when each fragment was last sent.
+        self._sent_at: list[tuple[int, int]] = []
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
@@ -34,10 +39,14 @@ class StreamingRounds(PeriodicAveraging):
 
     def _period(self, model: keras.Model) -> int:
         count = min(self._sync.fragments, len(model.trainable_weights)) if model.built else 0
-        return self._sync.every_steps // count if count and self._sync.every_steps % count == 0 else 1
+        return (
+            self._sync.every_steps // count if count and self._sync.every_steps % count == 0 else 1
+        )
 
     def _after_steps(self) -> None:
-        while self._turns < count_fragment_syncs(self.steps, self._sync.every_steps, len(self._slices)):
+        while self._turns < count_fragment_syncs(
+            self.steps, self._sync.every_steps, len(self._slices)
+        ):
             self._send(self._turns % len(self._slices))
             self._turns += 1
         self._check_ranks(self._sync.every_steps)
@@ -51,10 +60,15 @@ class StreamingRounds(PeriodicAveraging):
         self._reset_turns()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        """Nothing is left to send, unless ranks were cut off; then some may have applied one fragment more than others."""
+        """Nothing is left to send, unless ranks were cut off; then some may have applied one
+        fragment more than others.
+        """
         if not self._has_diverged:
             return []
-        self._start = [tf.constant(self._group.broadcast_array(np.asarray(value.numpy()))) for value in self._start]
+        self._start = [
+            tf.constant(self._group.broadcast_array(np.asarray(value.numpy())))
+            for value in self._start
+        ]
         for slot in self.variables():
             slot.assign(self._group.broadcast_array(np.asarray(slot.numpy())))
         return super()._deltas(share)
@@ -71,7 +85,11 @@ class StreamingRounds(PeriodicAveraging):
         }
         if self._in_flight is not None:
             weights = self._peers.all_gather_stacked(self._in_flight.weights)
-            saved |= {"sent": np.array(self._in_flight.fragment), "sums": self._in_flight.total.result(), "weights": weights}
+            saved |= {
+                "sent": np.array(self._in_flight.fragment),
+                "sums": self._in_flight.total.result(),
+                "weights": weights,
+            }
         return saved
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
@@ -81,12 +99,18 @@ class StreamingRounds(PeriodicAveraging):
         self._turns, rank = int(saved["turns"]), self._peers.rank
         self._sent_at = [(int(steps), int(samples)) for steps, samples in saved["before"][rank]]
         if "sums" in saved:
-            self._in_flight = InFlight(resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"]))
-        elif "sent" in saved:  # by stages with another cut; the fragment's next turn includes these changes
+            self._in_flight = InFlight(
+                resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"])
+            )
+        # By stages with another cut; the fragment's next turn includes these changes.
+        elif "sent" in saved:
             self._sent_at[int(saved["sent"])] = 0, 0
 
     def join(self, model: keras.Model) -> None:
-        self._slices = plan_fragments([weight.shape.num_elements() for weight in model.trainable_weights], self._sync.fragments)
+        self._slices = plan_fragments(
+            [weight.shape.num_elements() for weight in model.trainable_weights],
+            self._sync.fragments,
+        )
         super().join(model)
 
     def _begin_round(self, model: keras.Model) -> None:
@@ -114,7 +138,9 @@ class StreamingRounds(PeriodicAveraging):
         self._in_flight = InFlight(self._begin_exchange(packed, index), weights.numpy(), index)
 
     def _receive(self) -> None:
-        """Applies the fragment in flight, keeping on top of it what this rank has changed since sending it."""
+        """Applies the fragment in flight, keeping on top of it what this rank has changed since
+        sending it.
+        """
         if self._in_flight is None:
             return
         start_s = time.perf_counter()
@@ -127,5 +153,7 @@ class StreamingRounds(PeriodicAveraging):
         mean = total[:-1] / max(total[-1], 1)
         deltas, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
         self._start[part] = self._outer_step(index, deltas)
-        for variable, weight, value in zip(self._held[part], before, self._start[part], strict=True):
+        for variable, weight, value in zip(
+            self._held[part], before, self._start[part], strict=True
+        ):
             assign(variable, value + (first_copy(variable) - weight))

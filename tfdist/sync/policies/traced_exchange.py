@@ -1,4 +1,6 @@
-"""The compressed all-reduce at the end of a round, as a graph: eagerly, a codec's many small operations take most of its time."""
+"""The compressed all-reduce at the end of a round, as a graph: eagerly, a codec's many small
+operations take most of its time.
+"""
 
 import tensorflow as tf
 
@@ -9,7 +11,9 @@ from tfdist.step.runner import StepRunner
 
 
 class TracedExchange:
-    """`StepRunner.exchange_deltas`, traced again when the ranks, the residuals or the shapes change."""
+    """`StepRunner.exchange_deltas`, traced again when the ranks, the residuals or the shapes
+    change.
+    """
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner = runner
@@ -21,10 +25,18 @@ class TracedExchange:
             return self._runner.exchange_deltas(deltas)
 
         def exchange(values: list[tf.Tensor]) -> list[tf.Tensor]:
-            graph_state().update(barrier=values[0], is_untimed=True)  # the round has had its barrier, and measures its own time
+            # The round has had its barrier, and measures its own time.
+            graph_state().update(barrier=values[0], is_untimed=True)
             return self._runner.exchange_deltas(values, state)
 
-        world, key = self._runner.group.global_world, (id(state.variables), [(each.shape, each.dtype) for each in deltas])
+        world, key = (
+            self._runner.group.global_world,
+            (id(state.variables), [(each.shape, each.dtype) for each in deltas]),
+        )
         if world is not self._world or key != self._key:
-            self._world, self._key, self._traced = world, key, tf.function(exchange, autograph=False)
+            self._world, self._key, self._traced = (
+                world,
+                key,
+                tf.function(exchange, autograph=False),
+            )
         return list(self._traced(deltas))

@@ -40,7 +40,11 @@ def test_tensorflow_wraps_a_buffer_without_a_copy():
         addresses.append(array.ctypes.data)
         return array.sum()
 
-    step = tf.function(lambda value: tf.numpy_function(look, [tf.numpy_function(fill, [value], tf.float32)], tf.float32))
+    step = tf.function(
+        lambda value: tf.numpy_function(
+            look, [tf.numpy_function(fill, [value], tf.float32)], tf.float32
+        )
+    )
     assert [float(step(tf.constant(float(value)))) for value in range(4)] == [0, 1000, 2000, 3000]
     assert addresses[::2] == addresses[1::2]
     assert len(set(addresses)) <= 2
@@ -60,7 +64,8 @@ def test_referenced_results_are_not_overwritten():
 
 
 @pytest.mark.parametrize(
-    ("lengths", "itemsize", "offsets"), [([], 4, [0]), ([1], 4, [0, 16]), ([16, 17, 0], 4, [0, 16, 48, 48]), ([9], 8, [0, 16])]
+    ("lengths", "itemsize", "offsets"),
+    [([], 4, [0]), ([1], 4, [0, 16]), ([16, 17, 0], 4, [0, 16, 48, 48]), ([9], 8, [0, 16])],
 )
 def test_offsets(lengths, itemsize, offsets):
     assert aligned_offsets(lengths, itemsize) == offsets

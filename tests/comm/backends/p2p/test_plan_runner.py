@@ -10,7 +10,9 @@ from tfdist.plans.ring import ring
 
 
 @pytest.mark.parametrize("name", PLANS)
-@pytest.mark.parametrize("hosts", [[[0, 1]], [[0], [1], [2]], [[0, 1], [2, 3]], [[0, 1, 2], [3, 4, 5]]], ids=str)
+@pytest.mark.parametrize(
+    "hosts", [[[0, 1]], [[0], [1], [2]], [[0, 1], [2, 3]], [[0, 1, 2], [3, 4, 5]]], ids=str
+)
 def test_every_plan_all_reduces(name, hosts):
     size = sum(map(len, hosts))
     for length, chunk_bytes in ((0, 64), (1, 64), (101, 64), (101, 2**20)):
@@ -32,7 +34,9 @@ def test_dtypes_and_order_of_additions(dtype):
     arrays = np.random.default_rng(0).normal(0, 1000, (4, 1001)).astype(dtype)
 
     def run(transport):
-        total = PlannedAllReduce(PlanRunner(transport, 256), lambda length, itemsize: ring(4, length))
+        total = PlannedAllReduce(
+            PlanRunner(transport, 256), lambda length, itemsize: ring(4, length)
+        )
         return total(arrays[transport.rank].copy())
 
     results, _ = run_ranks(4, run)
@@ -45,7 +49,9 @@ def test_several_all_reduces_in_flight(name):
     hosts = [[0, 1], [2, 3]]
 
     def run(transport):
-        total = PlannedAllReduce(PlanRunner(transport, 64), lambda length, itemsize: PLANS[name](hosts, length))
+        total = PlannedAllReduce(
+            PlanRunner(transport, 64), lambda length, itemsize: PLANS[name](hosts, length)
+        )
         begun = [total.begin(inputs(4, length)[transport.rank]) for length in (101, 7, 101)]
         while any(each.left for each in begun):
             total.progress()

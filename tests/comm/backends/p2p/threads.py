@@ -10,7 +10,10 @@ from tfdist.comm.backends.p2p.transport import Transport
 
 
 class ThreadTransport(Transport):
-    """A rank's end of queues between threads; counts what it sends. As by MPI, a message may be read when it arrives only."""
+    """A rank's end of queues between threads; counts what it sends.
+
+    As by MPI, a message may be read when it arrives only.
+    """
 
     def __init__(self, rank, size, queues):
         self.rank, self.size, self._queues = rank, size, queues
@@ -56,7 +59,10 @@ class ThreadTransport(Transport):
 
 
 def run_ranks(size, action):
-    """Calls `action(transport)` in a thread for each rank; returns the results and the transports."""
+    """Calls `action(transport)` in a thread for each rank.
+
+    Returns the results and the transports.
+    """
     queues = {(a, b): queue.Queue() for a in range(size) for b in range(size)}
     transports = [ThreadTransport(rank, size, queues) for rank in range(size)]
     results, errors = [None] * size, []

@@ -14,7 +14,9 @@ def test_no_rank_sends_a_broadcast_more_than_twice():
         transport.send = lambda view, to: sent.append(view.nbytes) or send(view, to)
         assert control.broadcast_bytes(b"", root=4) == b""
         sent.clear()
-        np.testing.assert_array_equal(control.broadcast_array(values + mesh.rank, root=4), values + 4)
+        np.testing.assert_array_equal(
+            control.broadcast_array(values + mesh.rank, root=4), values + 4
+        )
         return sum(sent) / values.nbytes
 
     assert run_ranks(addresses(6), broadcast) == [1, 0, 0, 0, 2, 2]

@@ -114,7 +114,9 @@ def test_joining_workers_ask_and_are_admitted():
         ready = 0
         while ready < 2:
             mesh.join_requests.answer({"name": "the others"})
-            ready = backend.control.all_gather_array(np.array([len(mesh.join_requests.ready)])).sum()
+            ready = backend.control.all_gather_array(
+                np.array([len(mesh.join_requests.ready)])
+            ).sum()
         states = backend.members.reconfigure(7, admits=True)
         assert states == [(0, 7), (1, 7), (2, None), (3, None)]
         return [rank for rank, _ in states], exchange(backend)[:2]
@@ -159,7 +161,11 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
     meshes, connected = {}, threading.Barrier(3, timeout=30)
 
     def stand_still():
-        while any(mesh._listener._servers[0].fileno() >= 0 for rank, mesh in meshes.items() if rank != late):
+        while any(
+            mesh._listener._servers[0].fileno() >= 0
+            for rank, mesh in meshes.items()
+            if rank != late
+        ):
             time.sleep(0.05)
 
     def work(backend, mesh):
@@ -172,7 +178,9 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
         read = mesh._read
         mesh._read = lambda rank: stand_still() or read(rank)
         with pytest.raises(SystemExit) as end:
-            backend.members.reconfigure("here") if where == "agrees" else stand_still() or exchange(backend)
+            backend.members.reconfigure("here") if where == "agrees" else stand_still() or exchange(
+                backend
+            )
         return end.value.code
 
     assert run(3, work) == [LEFT_OUT if rank == late else 2 for rank in range(3)]
@@ -187,7 +195,9 @@ def test_the_smaller_side_of_a_partition_has_no_quorum():
 
 
 def test_one_of_two_sides_continues_after_connection_resets():
-    """As after a cable was pulled for some seconds: both parts live, and can call each other again."""
+    """As after a cable was pulled for some seconds: both parts live, and can call each other
+    again.
+    """
     everyone = threading.Barrier(4, timeout=30)
 
     def work(backend, mesh):

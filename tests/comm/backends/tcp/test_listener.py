@@ -27,15 +27,31 @@ def client(mesh):
 
 
 def send_malformed(mesh, count):
-    """Noise, truncated greetings and wrong proofs; each tenth is a malformed request after a valid handshake."""
+    """Noise, truncated greetings and wrong proofs.
+
+    Each tenth is a malformed request after a valid handshake.
+    """
     rng = random.Random(mesh.rank)
     for number in range(count):
-        hello, noise = _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 10 + number), rng.randbytes(rng.randrange(200))
+        hello, noise = (
+            _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 10 + number),
+            rng.randbytes(rng.randrange(200)),
+        )
         data = hello[: rng.choice([0, 9, 20])] + noise
         with client(mesh) as connection:
             if number % 10 == 0:
                 assert call(connection, hello, mesh._secret)
-                text = rng.choice([noise, b"[" * 1000, b"7", b"{}", b'{"ask": []}', b'{"address": 1}', b'{"address": "a"}'])
+                text = rng.choice(
+                    [
+                        noise,
+                        b"[" * 1000,
+                        b"7",
+                        b"{}",
+                        b'{"ask": []}',
+                        b'{"address": 1}',
+                        b'{"address": "a"}',
+                    ]
+                )
                 data = rng.choice([len(text), len(text), 1001, 2**32 - 1]).to_bytes(4, "big") + text
             with contextlib.suppress(OSError):  # the rank may have closed it already
                 connection.sendall(data)
@@ -51,7 +67,9 @@ def test_a_job_continues_through_10000_malformed_messages():
             while done < 2:
                 concurrent.futures.wait([sent], 0.003)
                 assert not mesh.join_requests.answer({})
-                total, done = backend.control.all_reduce_array(np.array([mesh.rank + 1, sent.done()]))
+                total, done = backend.control.all_reduce_array(
+                    np.array([mesh.rank + 1, sent.done()])
+                )
                 assert total == 3
             sent.result()
         return mesh.epoch, len(mesh._accepted), len(mesh._listener._pending)
@@ -75,7 +93,9 @@ def test_silent_clients_delay_nothing():
                 silent[-1].sendall(bytes([byte]))
             while not mesh.join_requests.answer({}):
                 pass
-            return backend.control.all_gather_array(np.array([len(mesh.open(range(2), 10.0))])).tolist()
+            return backend.control.all_gather_array(
+                np.array([len(mesh.open(range(2), 10.0))])
+            ).tolist()
 
     assert run(2, work) == [[1, 1]] * 2
 
@@ -83,7 +103,9 @@ def test_silent_clients_delay_nothing():
 def test_a_generated_key_is_shared_and_required():
     def work(first):
         allgather = TcpControlPlane(TcpTransport(first)).all_gather_strings
-        with contextlib.closing(Mesh(first.rank, find_addresses(allgather), 10.0, generate_key(allgather))) as mesh:
+        with contextlib.closing(
+            Mesh(first.rank, find_addresses(allgather), 10.0, generate_key(allgather))
+        ) as mesh:
             with client(mesh) as connection:
                 return allgather(str(call(connection, _HELLO.pack(_MAGIC, mesh._job, 5, 1), b"")))
 

@@ -62,10 +62,17 @@ def test_collectives_and_subgroups():
         ragged = control.all_gather_array(np.full((mesh.rank, 2), mesh.rank, np.int64))
         assert control.all_reduce_array(np.array([mesh.rank, 1])).tolist() == [6, 4]
         root = control.broadcast_array(np.array(mesh.rank + 5.0), root=2)
-        whole = PlannedAllReduce(PlanRunner(transport, 2**16), lambda length, itemsize: ring(4, length))(np.arange(2.0**17))
+        whole = PlannedAllReduce(
+            PlanRunner(transport, 2**16), lambda length, itemsize: ring(4, length)
+        )(np.arange(2.0**17))
         pair = transport.among([[0, 2], [3, 1]])
         names = TcpControlPlane(pair).all_gather_array(np.array([mesh.rank]))
-        return ragged[:, 0].tolist(), float(root), bool((whole == 4 * np.arange(2.0**17)).all()), names.tolist()
+        return (
+            ragged[:, 0].tolist(),
+            float(root),
+            bool((whole == 4 * np.arange(2.0**17)).all()),
+            names.tolist(),
+        )
 
     results = run_ranks(addresses(4), exchange)
     assert [result[:3] for result in results] == [([1, 2, 2, 3, 3, 3], 7.0, True)] * 4
@@ -95,18 +102,24 @@ def test_a_lost_rank_is_named():
 
     endpoints, connected = addresses(3), threading.Barrier(3, timeout=30)
     of_rank_0, _, of_rank_2 = run_ranks(endpoints, wait_for_rank_1)
-    assert of_rank_0 == f"The connection to rank 1 at {endpoints[1]} is broken: the peer has closed it."
+    assert (
+        of_rank_0
+        == f"The connection to rank 1 at {endpoints[1]} is broken: the peer has closed it."
+    )
     assert of_rank_2 == f"Lost rank 1 at {endpoints[1]}: exited or unreachable."
 
 
 def test_foreign_connections_are_rejected():
     endpoints = addresses(2)
-    again = _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1)  # a rank that was started again
+    # A rank that was started again.
+    again = _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1)
 
     def be_called(mesh):
         if mesh.rank == 0:
             for data in (b"GET / HTTP/1.1\r\nHost: here\r\n\r\n", b"short", again):
-                with socket.create_connection(("127.0.0.1", int(endpoints[0].split(":")[1]))) as stranger:
+                with socket.create_connection(
+                    ("127.0.0.1", int(endpoints[0].split(":")[1]))
+                ) as stranger:
                     stranger.sendall(data)
                     with contextlib.suppress(OSError):  # the connection may be closed already
                         stranger.shutdown(socket.SHUT_WR)
@@ -127,8 +140,14 @@ def test_a_rank_that_is_started_again_while_others_start():
         results = [pool.submit(start, 0)]
         while True:
             with contextlib.suppress(ConnectionRefusedError):
-                with socket.create_connection(("127.0.0.1", int(endpoints[0].split(":")[1]))) as dies:
-                    assert call(dies, _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1), b"")
+                with socket.create_connection(
+                    ("127.0.0.1", int(endpoints[0].split(":")[1]))
+                ) as dies:
+                    assert call(
+                        dies,
+                        _HELLO.pack(_MAGIC, zlib.crc32(" ".join(endpoints).encode()), 0, 1),
+                        b"",
+                    )
                     time.sleep(0.2)  # rank 0 takes it for rank 1
                     break
         results += [pool.submit(start, 1), pool.submit(start, 2)]

@@ -14,7 +14,8 @@ ACCEPTED = mock.DEFAULT
     [
         ([ConnectionRefusedError], True),
         ([ACCEPTED, ConnectionRefusedError], True),
-        # The listener of a dying process closes during the handshake: too rare to provoke with a real process.
+        # The listener of a dying process closes during the handshake: too rare to provoke with a
+        # real process.
         ([ConnectionResetError, ConnectionRefusedError], True),
         ([ACCEPTED, ConnectionResetError, ConnectionRefusedError], True),
         ([ACCEPTED] * 3, False),

@@ -1,4 +1,6 @@
-"""`driver FUNCTION` calls CUDA and NCCL directly: rightly, or in a way that the emulator must refuse."""
+"""`driver FUNCTION` calls CUDA and NCCL directly: rightly, or in a way that the emulator must
+refuse.
+"""
 
 import ctypes
 import resource
@@ -11,7 +13,14 @@ import numpy as np
 
 from tests.gpu.emulator import control
 
-NCCL_TYPES = {np.int8: 0, np.uint8: 1, np.int64: 4, np.float16: 6, np.float32: 7, ml_dtypes.bfloat16: 9}
+NCCL_TYPES = {
+    np.int8: 0,
+    np.uint8: 1,
+    np.int64: 4,
+    np.float16: 6,
+    np.float32: 7,
+    ml_dtypes.bfloat16: 9,
+}
 NCCL_SUM = 0
 NOT_READY = 600
 library = ctypes.CDLL("libmockgpu.so")
@@ -62,7 +71,16 @@ def start_all_reduce(communicators, values_by_rank, dtype=np.float32):
     addresses = []
     for rank, values in enumerate(values_by_rank):
         address = upload(rank, np.array(values, dtype))
-        call("ncclAllReduce", address, address, c_size_t(len(values)), NCCL_TYPES[dtype], NCCL_SUM, communicators[rank], None)
+        call(
+            "ncclAllReduce",
+            address,
+            address,
+            c_size_t(len(values)),
+            NCCL_TYPES[dtype],
+            NCCL_SUM,
+            communicators[rank],
+            None,
+        )
         addresses.append(address)
     return addresses
 
@@ -90,10 +108,17 @@ def send_and_receive():
         call("ncclGroupStart")
         for name, addresses in (("ncclSend", sources), ("ncclRecv", targets)):
             for address in addresses:
-                call(name, address, c_size_t(2), NCCL_TYPES[np.float32], 1 - rank, communicator, None)
+                call(
+                    name, address, c_size_t(2), NCCL_TYPES[np.float32], 1 - rank, communicator, None
+                )
         call("ncclGroupEnd")
         received += [(rank, address) for address in targets]
-    assert [download(rank, address, 2) for rank, address in received] == [[1, 0], [1, 1], [0, 0], [0, 1]]
+    assert [download(rank, address, 2) for rank, address in received] == [
+        [1, 0],
+        [1, 1],
+        [0, 0],
+        [0, 1],
+    ]
 
 
 def hang_until_abort():

@@ -29,7 +29,8 @@ def check_collectives(rank):
 def main():
     hvd.init(process_sets="dynamic")
     tf.config.set_visible_devices(tf.config.list_physical_devices("GPU")[hvd.local_rank()], "GPU")
-    # Horovod reduces under tf.device(""), which in eager code is the CPU unless a scope names another device.
+    # Horovod reduces under tf.device(""), which in eager code is the CPU unless a scope names
+    # another device.
     with tf.device("GPU:0"):
         check_collectives(hvd.rank())
     hvd.shutdown()

@@ -1,4 +1,6 @@
-"""Checks single operations of TensorFlow on two GPUs against the CPU, and the effect of a rounding seed."""
+"""Checks single operations of TensorFlow on two GPUs against the CPU, and the effect of a rounding
+seed.
+"""
 
 import numpy as np
 import tensorflow as tf
@@ -8,7 +10,9 @@ from tests.gpu.emulator import control
 VALUES = np.random.default_rng(1).normal(size=(48, 64)).astype("float32")
 SUMS = {
     "gemm": lambda x: tf.matmul(x, x, transpose_b=True),
-    "convolution": lambda x: tf.nn.conv2d(tf.reshape(x, (2, 12, 16, 8)), tf.reshape(x[0], (2, 2, 8, 2)), 1, "SAME"),
+    "convolution": lambda x: tf.nn.conv2d(
+        tf.reshape(x, (2, 12, 16, 8)), tf.reshape(x[0], (2, 2, 8, 2)), 1, "SAME"
+    ),
     "atomics": lambda x: tf.scatter_nd(np.arange(48)[:, None] % 2, x, (2, 64)),
 }
 OTHERS = {
@@ -37,7 +41,9 @@ def main():
         control.set_rounding(seed)
         for name, operation in (SUMS | OTHERS).items():
             result = compute(operation, "GPU:0")
-            np.testing.assert_allclose(result, compute(operation, "CPU:0"), rtol=1e-5, atol=2e-5, err_msg=name)
+            np.testing.assert_allclose(
+                result, compute(operation, "CPU:0"), rtol=1e-5, atol=2e-5, err_msg=name
+            )
             if name in SUMS:
                 assert np.array_equal(result, compute(operation, "GPU:0")), name
                 assert np.array_equal(result, compute(operation, "GPU:1")) == (seed == 0), name

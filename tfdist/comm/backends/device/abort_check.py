@@ -8,11 +8,13 @@ from tfdist.comm.tensors import host_variable
 
 
 class AbortCheck:
-    """Raises after a collective if TensorFlow's collectives were aborted, by the watchdog or because a peer is lost.
+    """Raises after a collective if TensorFlow's collectives were aborted, by the watchdog or
+    because a peer is lost.
 
-    TensorFlow reports an NCCL operation as successful if it was launched, even if an abort has ended it with garbage in its output.
-    Only the next collective fails. So the results wait for a next one: an all-reduce on the CPU, in a group of one, which sends
-    nothing and copies nothing from a GPU. TensorFlow refuses new collectives before it aborts NCCL, so there is no race.
+    TensorFlow reports an NCCL operation as successful if it was launched, even if an abort has
+    ended it with garbage in its output. Only the next collective fails. So the results wait for a
+    next one: an all-reduce on the CPU, in a group of one, which sends nothing and copies nothing
+    from a GPU. TensorFlow refuses new collectives before it aborts NCCL, so there is no race.
 
     Args:
         group_key: A key that no other group of the job has.

@@ -1,4 +1,6 @@
-"""TensorFlow's collective operations on a group of devices: NCCL on GPUs, and its own ring on CPUs."""
+"""TensorFlow's collective operations on a group of devices: NCCL on GPUs, and its own ring on
+CPUs.
+"""
 
 import itertools
 import zlib
@@ -21,8 +23,9 @@ _SUM = {"merge_op": "Add", "final_op": "Id"}
 class Collectives:
     """Creates the groups of a job, and keeps their collectives in one order on each device.
 
-    NCCL deadlocks if two ranks start collectives in different orders. Each takes its device's ordering token, a variable, so that
-    TensorFlow keeps the order of the program on a device, and leaves the devices independent.
+    NCCL deadlocks if two ranks start collectives in different orders. Each takes its device's
+    ordering token, a variable, so that TensorFlow keeps the order of the program on a device, and
+    leaves the devices independent.
     """
 
     _keys = itertools.count(_FIRST_GROUP_KEY)  # process-wide, as TensorFlow's group keys are
@@ -32,31 +35,47 @@ class Collectives:
         self.tokens = {device: variable_on(device, 0.0, tf.float32) for device in devices}
         self.abort_check = AbortCheck(self._local_key("abort check"))
 
-    def group(self, devices: Sequence[str], size: int, number: int = 0, count: int = 1) -> "CollectiveGroup":
-        """Group `number` of `count` disjoint ones, which has `size` devices, of which this process has `devices`.
+    def group(
+        self, devices: Sequence[str], size: int, number: int = 0, count: int = 1
+    ) -> "CollectiveGroup":
+        """Group `number` of `count` disjoint ones, which has `size` devices, of which this process
+        has `devices`.
 
         All processes must create their groups in the same order.
         """
-        return CollectiveGroup(self, devices, size, list(itertools.islice(self._keys, count))[number])
+        return CollectiveGroup(
+            self, devices, size, list(itertools.islice(self._keys, count))[number]
+        )
 
     def local_group(self) -> "CollectiveGroup":
         """This process's devices; it may create this group without the other processes."""
         return CollectiveGroup(self, self.devices, len(self.devices), self._local_key("devices"))
 
     def _local_key(self, purpose: str) -> int:
-        """The key of a group within this process, which follows from the full names of its devices."""
+        """The key of a group within this process, which follows from the full names of its
+        devices.
+        """
         names = " ".join([purpose, *(token.device for token in self.tokens.values())])
         return _FIRST_LOCAL_KEY + zlib.crc32(names.encode()) % _FIRST_LOCAL_KEY
 
 
 class CollectiveGroup:
-    """Collectives on flat tensors of equal lengths, one for each of this process's devices in the group.
+    """Collectives on flat tensors of equal lengths, one for each of this process's devices in the
+    group.
 
-    With several such devices they must run in a graph, since each waits for the others. `name` is the same on all ranks.
+    With several such devices they must run in a graph, since each waits for the others. `name` is
+    the same on all ranks.
     """
 
-    def __init__(self, collectives: Collectives, devices: Sequence[str], size: int, key: int) -> None:
-        self._collectives, self.devices, self.size, self._key = collectives, list(devices), size, key
+    def __init__(
+        self, collectives: Collectives, devices: Sequence[str], size: int, key: int
+    ) -> None:
+        self._collectives, self.devices, self.size, self._key = (
+            collectives,
+            list(devices),
+            size,
+            key,
+        )
 
     def all_reduce(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
         return self._run(tf.raw_ops.CollectiveReduceV2, tensors, name, **_SUM)
@@ -68,7 +87,13 @@ class CollectiveGroup:
     def all_gather(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
         return self._run(tf.raw_ops.CollectiveGatherV2, tensors, name)
 
-    def _run(self, operation: Callable[..., tf.Tensor], tensors: Sequence[tf.Tensor], name: str, **options: str) -> list[tf.Tensor]:
+    def _run(
+        self,
+        operation: Callable[..., tf.Tensor],
+        tensors: Sequence[tf.Tensor],
+        name: str,
+        **options: str,
+    ) -> list[tf.Tensor]:
         def launch(device: str, tensor: tf.Tensor) -> tf.Tensor:
             with tf.device(device):
                 return operation(
@@ -82,7 +107,9 @@ class CollectiveGroup:
                 )
 
         def launch_all() -> list[tf.Tensor]:
-            results = [launch(device, tensor) for device, tensor in zip(self.devices, tensors, strict=True)]
+            results = [
+                launch(device, tensor) for device, tensor in zip(self.devices, tensors, strict=True)
+            ]
             if "GPU" not in self.devices[0]:  # the ring over CPUs reports an abort itself
                 return results
             return self._collectives.abort_check.guard(results)
@@ -93,7 +120,10 @@ class CollectiveGroup:
 
 
 def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
-    """TensorFlow ties a key to one shape and dtype. It is the same whether or not a rank knows the length when it traces."""
+    """TensorFlow ties a key to one shape and dtype.
+
+    It is the same whether or not a rank knows the length when it traces.
+    """
     start, length = zlib.crc32(f"{name} {tensor.dtype.name}".encode()), tensor.shape.num_elements()
     if length is not None:
         return (start + _PRIME * int(length)) % _NUM_KEYS

@@ -29,10 +29,12 @@ _STDERR = 2
 
 
 class Watchdog:
-    """A thread that aborts a collective which does not finish; TensorFlow's own time-out starts a thread for each call.
+    """A thread that aborts a collective which does not finish; TensorFlow's own time-out starts a
+    thread for each call.
 
-    The graph notes in host variables that a collective's inputs are ready, and that it has finished. Only control edges lead to
-    these notes, and no device waits for them. A rank waits for a busy peer in the barrier, before the first note.
+    The graph notes in host variables that a collective's inputs are ready, and that it has
+    finished. Only control edges lead to these notes, and no device waits for them. A rank waits for
+    a busy peer in the barrier, before the first note.
     """
 
     def __init__(self) -> None:
@@ -42,12 +44,19 @@ class Watchdog:
         self._eager_threads: set[int] = set()
         threading.Thread(target=self._run, daemon=True, name="tfdist-collective-watchdog").start()
 
-    def watch(self, name: str, inputs: Sequence[tf.Tensor], collective: Callable[[], _Result]) -> _Result:
+    def watch(
+        self, name: str, inputs: Sequence[tf.Tensor], collective: Callable[[], _Result]
+    ) -> _Result:
         """Runs or traces a collective under the time-out."""
         if not self.timeout_s:
             return collective()
         _note(tf.raw_ops.AssignAddVariableOp, self._started, 1, inputs)
-        _note(tf.raw_ops.AssignVariableOp, self._pending, self._numbers.setdefault(name, len(self._numbers) + 1), inputs)
+        _note(
+            tf.raw_ops.AssignVariableOp,
+            self._pending,
+            self._numbers.setdefault(name, len(self._numbers) + 1),
+            inputs,
+        )
         if tf.executing_eagerly():
             self._eager_threads.add(threading.get_ident())
         try:
@@ -58,9 +67,16 @@ class Watchdog:
         return result
 
     def _calls(self) -> set[FrameType]:
-        """The calls into TensorFlow that are running. A step that has failed may leave its note, but not its call."""
+        """The calls into TensorFlow that are running.
+
+        A step that has failed may leave its note, but not its call.
+        """
         frames = current_frames().items()
-        return {frame for thread, frame in frames if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"}
+        return {
+            frame
+            for thread, frame in frames
+            if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"
+        }
 
     def _progress(self) -> tuple[int, int]:
         with tf.device("CPU:0"):
@@ -86,11 +102,13 @@ class Watchdog:
 
     def _abort(self, name: str, calls: set[FrameType]) -> None:
         message = (
-            f"The collective {name} has not finished within {self.timeout_s:g} s: a rank, a GPU or the network hangs. Look at the "
-            f"output of the other ranks, with NCCL_DEBUG=INFO; if it is only slow, raise {TIMEOUT}, or set it to 0."
+            f"The collective {name} has not finished within {self.timeout_s:g} s: a rank, a GPU "
+            "or the network hangs. Look at the output of the other ranks, with NCCL_DEBUG=INFO; "
+            f"if it is only slow, raise {TIMEOUT}, or set it to 0."
         )
         _log.error("%s", message)
-        # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer does not need the interpreter's lock.
+        # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer does not
+        # need the interpreter's lock.
         faulthandler.dump_traceback_later(_EXIT_AFTER_S, exit=True, file=_STDERR)
         context.context().abort_collective_ops(tf.errors.DEADLINE_EXCEEDED, message)
         while calls & self._calls():
@@ -107,7 +125,9 @@ def start_watchdog() -> Watchdog:
     return _shared()
 
 
-def _note(assign: Callable[..., object], variable: tf.Variable, value: int, after: Sequence[tf.Tensor]) -> None:
+def _note(
+    assign: Callable[..., object], variable: tf.Variable, value: int, after: Sequence[tf.Tensor]
+) -> None:
     with outside_xla(), tf.device("CPU:0"):
         constant = tf.constant(value, tf.int64)
         with tf.control_dependencies(list(after)):

@@ -40,7 +40,9 @@ class _WatchedSubgroup(Subgroup):
         self._group, self._watchdog, self.size, self.rank = group, watchdog, group.size, group.rank
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._watchdog.watch(name, [tensor], lambda: self._group.reduce_scatter(tensor, name))
+        return self._watchdog.watch(
+            name, [tensor], lambda: self._group.reduce_scatter(tensor, name)
+        )
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return self._watchdog.watch(name, [tensor], lambda: self._group.all_reduce(tensor, name))

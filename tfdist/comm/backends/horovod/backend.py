@@ -25,14 +25,17 @@ from tfdist.comm.tensors import host_variable
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 _SMALL = 64
-"""Tensors of up to this many elements may derive from shapes, which TensorFlow folds into constants too."""
+"""Tensors of up to this many elements may derive from shapes, which TensorFlow folds into constants
+too.
+"""
 
 
 class HorovodBackend(Backend):
     """The backend for processes started by `horovodrun`.
 
-    It uses only Horovod's operations, never its Keras layer, which does nothing under Keras 3. Horovod matches tensors across ranks
-    by name, so no order is imposed. Names omit scopes: Keras numbers those by the models and optimizers that each process created.
+    It uses only Horovod's operations, never its Keras layer, which does nothing under Keras 3.
+    Horovod matches tensors across ranks by name, so no order is imposed. Names omit scopes: Keras
+    numbers those by the models and optimizers that each process created.
     """
 
     name = "horovod"
@@ -55,7 +58,10 @@ class HorovodBackend(Backend):
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         common = {"op": self._hvd.Sum, "ignore_name_scope": True}
         sent = map(self._no_constant, tensors)
-        return [self._hvd.allreduce(tensor, name=f"{name}.{index}", **common) for index, tensor in enumerate(sent)]
+        return [
+            self._hvd.allreduce(tensor, name=f"{name}.{index}", **common)
+            for index, tensor in enumerate(sent)
+        ]
 
     def all_reduce_small(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         if self.has_gpu_kernels and tf.config.get_visible_devices("GPU"):
@@ -70,8 +76,9 @@ class HorovodBackend(Backend):
     def _no_constant(self, tensor: tf.Tensor) -> tf.Tensor:
         """Hides a tensor's value from constant folding.
 
-        Horovod's operations are not marked stateful, so TensorFlow would run one on a constant, such as a batch size, only once:
-        later the other ranks would wait for this one, or it would reuse their old values.
+        Horovod's operations are not marked stateful, so TensorFlow would run one on a constant,
+        such as a batch size, only once: later the other ranks would wait for this one, or it would
+        reuse their old values.
         """
         elements = tensor.shape.num_elements()
         is_small = elements is not None and elements <= _SMALL
@@ -84,7 +91,9 @@ class HorovodBackend(Backend):
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
         sets = [self._process_set(ranks) for ranks in groups]  # all ranks must create every set
-        number, mine = next((number, ranks) for number, ranks in enumerate(groups) if self._hvd.rank() in ranks)
+        number, mine = next(
+            (number, ranks) for number, ranks in enumerate(groups) if self._hvd.rank() in ranks
+        )
         return HorovodSubgroup(self._hvd, mine, sets[number])
 
     def _process_set(self, ranks: Sequence[int]) -> object:
@@ -94,8 +103,8 @@ class HorovodBackend(Backend):
             return self._hvd.global_process_set
         if not self.has_subgroups:
             raise InvalidArgumentError(
-                "Hierarchical all-reduce needs process sets, which Horovod enables only at initialization. Create the strategy "
-                "before `hvd.init()`, or remove that call.",
+                "Hierarchical all-reduce needs process sets, which Horovod enables only at "
+                "initialization. Create the strategy before `hvd.init()`, or remove that call.",
                 ranks=tuple(ranks),
             )
         if tuple(ranks) not in self._process_sets:
@@ -123,34 +132,47 @@ class HorovodSubgroup(Subgroup):
         return self._call(self._hvd.alltoall, tensor, name)
 
     def _call(
-        self, operation: Callable[..., tf.Tensor], tensor: tf.Tensor, name: str, growth: float = 1, **options: object
+        self,
+        operation: Callable[..., tf.Tensor],
+        tensor: tf.Tensor,
+        name: str,
+        growth: float = 1,
+        **options: object,
     ) -> tf.Tensor:
         """Runs a collective whose result has `growth` times the rows of its input."""
         if self.size == 1:
             return tensor
-        common = {"name": f"{self._prefix}.{name}", "process_set": self._process_set, "ignore_name_scope": True}
+        common = {
+            "name": f"{self._prefix}.{name}",
+            "process_set": self._process_set,
+            "ignore_name_scope": True,
+        }
         result = operation(tensor, **common, **options)
         # With a process set, `alltoall` also returns the received splits.
         result = result[0] if isinstance(result, list | tuple) else result
         length, *others = tensor.shape
-        return tf.ensure_shape(result, [None if length is None else round(length * growth), *others])
+        return tf.ensure_shape(
+            result, [None if length is None else round(length * growth), *others]
+        )
 
 
 def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]:
     """Initializes Horovod, and creates the control plane and the backend."""
     import horovod.tensorflow as hvd
 
-    if os.environ.get("HOROVOD_CONTROLLER") == "gloo" and not own_name_resolves():  # Gloo would crash with SIGSEGV
+    # Gloo would crash with SIGSEGV.
+    if os.environ.get("HOROVOD_CONTROLLER") == "gloo" and not own_name_resolves():
         raise LaunchError(
-            'This host\'s name does not resolve to an address, which Gloo needs. Add one: `echo "127.0.1.1 $(hostname)" | sudo '
+            "This host's name does not resolve to an address, which Gloo needs. Add one: `echo "
+            '"127.0.1.1 $(hostname)" | sudo '
             "tee -a /etc/hosts`, or on several hosts its real address.",
             host=os.uname().nodename,
         )
     local_size = int(os.environ.get("HOROVOD_LOCAL_SIZE", "1"))
     _set_defaults(local_size)
     if not hvd.is_initialized() and local_size > 1 and os.environ.get("HOROVOD_SIZE") != "2":
-        # Hierarchical all-reduce adds process sets later, which Horovod must be told now. They cost a message in each cycle, and
-        # two ranks have no subset to add.
+        # Hierarchical all-reduce adds process sets later, which Horovod must be told now. They cost
+        # a message in each cycle, and two ranks have no subset to add.
         os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
     hvd.init()
     control, for_tensors = create_control_planes(hvd)
@@ -172,23 +194,32 @@ def connect_elastic(launch: Launch | None) -> tuple[TcpControlPlane, HorovodBack
     horovod = ElasticHorovod(hvd, mesh, control)
     horovod.connect(ranks)
     backend = HorovodBackend(hvd, control)
-    backend.members = Membership(mesh, horovod.connect, stop=horovod.stop, is_peer_error=_is_peer_error)
+    backend.members = Membership(
+        mesh, horovod.connect, stop=horovod.stop, is_peer_error=_is_peer_error
+    )
     return control, backend
 
 
 def _is_peer_error(error: Exception) -> bool:
-    """Whether Horovod has lost a rank: it reports a shutdown, or the line of Gloo where a connection broke."""
-    return "Horovod has been shut down" in str(error) or re.search(r"gloo/\w+/[\w/]+\.(cc|h):\d+\]", str(error)) is not None
+    """Whether Horovod has lost a rank: it reports a shutdown, or the line of Gloo where a
+    connection broke.
+    """
+    return (
+        "Horovod has been shut down" in str(error)
+        or re.search(r"gloo/\w+/[\w/]+\.(cc|h):\d+\]", str(error)) is not None
+    )
 
 
 def _set_defaults(local_size: int) -> None:
     if has_cores_to_spare(os.cpu_count() or 1, local_size):
-        # Instead of 1 ms, since a step waits for a few short messages; it costs three quarters of a core.
+        # Instead of 1 ms, since a step waits for a few short messages; it costs three quarters of a
+        # core.
         os.environ.setdefault("HOROVOD_CYCLE_TIME", "0.2")
     if not tf.config.list_physical_devices("GPU"):
         # Buckets are already packed, and fusion would copy them twice more while the network idles.
         os.environ.setdefault("HOROVOD_FUSION_THRESHOLD", "0")
-        # Without spare cores its loop competes with the model: idle, it takes a third of a core at 1 ms, and a seventh at 3 ms.
+        # Without spare cores its loop competes with the model: idle, it takes a third of a core at
+        # 1 ms, and a seventh at 3 ms.
         os.environ.setdefault("HOROVOD_CYCLE_TIME", "3")
 
 

@@ -23,11 +23,13 @@ _START_S = 20.0
 
 
 class HorovodControlPlane(ControlPlane):
-    """Uses our TCP connections, since Horovod's polling cycle would delay each step's barrier; falls back to Horovod.
+    """Uses our TCP connections, since Horovod's polling cycle would delay each step's barrier;
+    falls back to Horovod.
 
     Args:
         hvd: The initialized module `horovod.tensorflow`.
-        connect: Returns None if TCP fails. Called lazily: it initializes TensorFlow, which fixes the visible GPUs.
+        connect: Returns None if TCP fails. Called lazily: it initializes TensorFlow, which fixes
+            the visible GPUs.
     """
 
     def __init__(self, hvd: ModuleType, connect: Callable[[], TcpControlPlane | None]) -> None:
@@ -42,19 +44,25 @@ class HorovodControlPlane(ControlPlane):
         if self._tcp is not None:
             return self._tcp.all_gather_array(array)
         with tf.device("CPU:0"):
-            return self._hvd.allgather(tf.constant(array), name=f"tfdist.gather.{array.dtype}").numpy()
+            return self._hvd.allgather(
+                tf.constant(array), name=f"tfdist.gather.{array.dtype}"
+            ).numpy()
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
         if self._tcp is not None:
             return self._tcp.all_reduce_array(array)
         with tf.device("CPU:0"):
-            return self._hvd.allreduce(tf.constant(array), op=self._hvd.Sum, name=f"tfdist.sum.{array.dtype}").numpy()
+            return self._hvd.allreduce(
+                tf.constant(array), op=self._hvd.Sum, name=f"tfdist.sum.{array.dtype}"
+            ).numpy()
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         if self._tcp is not None:
             return self._tcp.broadcast_array(array, root)
         with tf.device("CPU:0"):
-            return self._hvd.broadcast(tf.constant(array), root, name=f"tfdist.broadcast.{array.dtype}.{array.shape}").numpy()
+            return self._hvd.broadcast(
+                tf.constant(array), root, name=f"tfdist.broadcast.{array.dtype}.{array.shape}"
+            ).numpy()
 
     def open_mailbox(self) -> Mailbox | None:
         return self._tcp.open_mailbox() if self._tcp is not None else None
@@ -64,7 +72,9 @@ class HorovodControlPlane(ControlPlane):
 
 
 def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, HorovodControlPlane]:
-    """One for barriers and one for tensors: a rank may announce its exit while the others wait for it in an all-reduce."""
+    """One for barriers and one for tensors: a rank may announce its exit while the others wait for
+    it in an all-reduce.
+    """
     interrupt = Interrupt()
 
     @functools.cache
@@ -73,7 +83,9 @@ def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, Horovod
         mesh = _connect(hvd, hvd.rank(), hvd.size())
         if mesh is None:
             return None, None
-        return TcpControlPlane(TcpTransport(mesh)), TcpControlPlane(TcpTransport(mesh, interrupt=interrupt))
+        return TcpControlPlane(TcpTransport(mesh)), TcpControlPlane(
+            TcpTransport(mesh, interrupt=interrupt)
+        )
 
     control = HorovodControlPlane(hvd, lambda: control_planes()[0])
     control.tensor_interrupt = interrupt
@@ -85,8 +97,14 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
     """Connects the ranks, once a process; None if there is only one, or some are unreachable."""
     if size == 1:
         return None
-    allgather = HorovodControlPlane(hvd, lambda: None).all_gather_strings  # Horovod's own for objects would unpickle
-    addresses, key, mesh, reason = find_addresses(allgather, _own_host()), generate_key(allgather), None, ""
+    # Horovod's own for objects would unpickle.
+    allgather = HorovodControlPlane(hvd, lambda: None).all_gather_strings
+    addresses, key, mesh, reason = (
+        find_addresses(allgather, _own_host()),
+        generate_key(allgather),
+        None,
+        "",
+    )
     try:
         mesh = Mesh(rank, addresses, _START_S, key)
     except OSError as error:
@@ -97,7 +115,10 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
     if mesh is not None:
         mesh.close()
     if rank == 0:
-        _log.warning("Barriers use Horovod's slower messages, since ranks cannot connect to each other: %s", max(reasons))
+        _log.warning(
+            "Barriers use Horovod's slower messages, since ranks cannot connect to each other: %s",
+            max(reasons),
+        )
     return None
 
 

@@ -16,7 +16,8 @@ from horovod.runner.http.http_server import RendezvousHandler, RendezvousServer
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
-# Gloo's default is 30 s. It applies to each 1 MB segment, and sometimes to a write to a rank that has just died.
+# Gloo's default is 30 s. It applies to each 1 MB segment, and sometimes to a write to a rank that
+# has just died.
 _GLOO_TIMEOUT_S = 10.0
 _SHUTDOWN_S = 1.0
 
@@ -37,7 +38,9 @@ class ElasticHorovod:
         self._connections = set[tuple[int, object, object]]()
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Initializes Horovod among these mesh ranks; raises `ConnectionError` if one is lost meanwhile."""
+        """Initializes Horovod among these mesh ranks; raises `ConnectionError` if one is lost
+        meanwhile.
+        """
         control, here = self._control, self._mesh.own_address()
         control.connect(ranks)
         with _rendezvous_server(ranks) if control.rank == 0 else contextlib.nullcontext(0) as port:
@@ -47,10 +50,12 @@ class ElasticHorovod:
             control.all_gather_array(np.zeros(1, np.int8))  # a barrier before the server stops
 
     def stop(self) -> None:
-        """Shuts Horovod down, even while it waits for a silent rank, so that its operations fail on all ranks.
+        """Shuts Horovod down, even while it waits for a silent rank, so that its operations fail on
+        all ranks.
 
-        If no rank is lost, all shut down together. Otherwise, or if that takes too long, its sockets are shut down: reading first,
-        since Gloo stalls if it is about to write to a closed one.
+        If no rank is lost, all shut down together. Otherwise, or if that takes too long, its
+        sockets are shut down: reading first, since Gloo stalls if it is about to write to a closed
+        one.
         """
         ended = threading.Thread(target=self._hvd.shutdown, daemon=True)
         ended.start()
@@ -79,15 +84,28 @@ class ElasticHorovod:
             raise ConnectionError(f"Horovod failed to start: {error}") from error
 
     def _find_connections(self) -> set[tuple[int, object, object]]:
-        """The file descriptor and both endpoints of each connection to another rank, except those of the mesh."""
+        """The file descriptor and both endpoints of each connection to another rank, except those
+        of the mesh.
+        """
         hosts, port = self._mesh.hosts(), self._mesh.own_port()
         found = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
-        return {(each.fd, each.laddr, each.raddr) for each in found if each.raddr.ip in hosts and each.laddr.port != port}
+        return {
+            (each.fd, each.laddr, each.raddr)
+            for each in found
+            if each.raddr.ip in hosts and each.laddr.port != port
+        }
 
     def _settings(self, here: str, address: str, port: int) -> dict[str, str | None]:
-        """Horovod's environment variables. Each rank poses as a host; NCCL detects nearby GPUs by itself."""
+        """Horovod's environment variables.
+
+        Each rank poses as a host; NCCL detects nearby GPUs by itself.
+        """
         rank, size = str(self._control.rank), str(self._control.size)
-        interface = next(name for name, found in psutil.net_if_addrs().items() if here in [each.address for each in found])
+        interface = next(
+            name
+            for name, found in psutil.net_if_addrs().items()
+            if here in [each.address for each in found]
+        )
         return {
             "HOROVOD_RANK": rank, "HOROVOD_SIZE": size, "HOROVOD_CROSS_RANK": rank, "HOROVOD_CROSS_SIZE": size,
             "HOROVOD_LOCAL_RANK": "0", "HOROVOD_LOCAL_SIZE": "1", "HOROVOD_HOSTNAME": str(self._mesh.rank),
@@ -118,12 +136,16 @@ def _rendezvous_server(ranks: Sequence[int]) -> Iterator[int]:
 
     server = RendezvousServer()
     port = server.start(Handler)
-    server.init([SlotInfo(name, rank, 0, rank, size, 1, size) for name, rank in rank_by_name.items()])
+    server.init(
+        [SlotInfo(name, rank, 0, rank, size, 1, size) for name, rank in rank_by_name.items()]
+    )
     try:
         yield port
     finally:
         # In a thread, since the server polls for shutdown only twice a second.
-        threading.Thread(target=lambda: (server.stop(), server._httpd.server_close()), daemon=True).start()
+        threading.Thread(
+            target=lambda: (server.stop(), server._httpd.server_close()), daemon=True
+        ).start()
 
 
 @contextlib.contextmanager

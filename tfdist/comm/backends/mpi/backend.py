@@ -25,11 +25,14 @@ _log = logging.getLogger(__name__)
 
 
 def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
-    """Creates the control plane and the backend, for processes started by `mpirun` or `srun --mpi=pmix`."""
+    """Creates the control plane and the backend, for processes started by `mpirun` or
+    `srun --mpi=pmix`.
+    """
     mpi = _import_mpi()
     control = MpiControlPlane(mpi.COMM_WORLD.Dup())
     interrupt = control.tensor_interrupt = Interrupt()
-    # Tensors use their own communicator: a rank may announce its exit while the others wait for it in an all-reduce.
+    # Tensors use their own communicator: a rank may announce its exit while the others wait for it
+    # in an all-reduce.
     comm = mpi.COMM_WORLD.Dup()
     _warn_of_core_binding(control.rank)
 
@@ -40,23 +43,30 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
 
     # So do point-to-point messages, since plans run in another thread.
     transport = MpiTransport(mpi, mpi.COMM_WORLD.Dup(), interrupt)
-    return control, HostBackend("mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array)
+    return control, HostBackend(
+        "mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array
+    )
 
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     """Like `connect`, for an elastic job; `mpirun` must have fault tolerance enabled."""
     if launch is None or os.environ.get("OMPI_MCA_mpi_ft_enable") != "1":
         raise LaunchError(
-            "mpirun ends all ranks when one is lost, unless it is started as `mpirun --with-ft ulfm -np N python script.py`, or "
-            "by `tfdist run -np N --min-np M --launcher mpirun script.py`"
+            "mpirun ends all ranks when one is lost, unless it is started as `mpirun --with-ft "
+            "ulfm -np N python script.py`, or by `tfdist run -np N --min-np M --launcher mpirun "
+            "script.py`"
         )
     import mpi4py
 
-    # A failing rank would wait in MPI_Finalize for the others, which could not see that it has failed.
+    # A failing rank would wait in MPI_Finalize for the others, which could not see that it has
+    # failed.
     mpi4py.rc.finalize = False
     mpi = _import_mpi()
-    allgather = MpiControlPlane(mpi.COMM_WORLD).all_gather_strings  # mpi4py's own for objects would unpickle
-    mesh = connect_members(dataclasses.replace(launch, addresses=find_addresses(allgather)), generate_key(allgather))
+    # mpi4py's own for objects would unpickle.
+    allgather = MpiControlPlane(mpi.COMM_WORLD).all_gather_strings
+    mesh = connect_members(
+        dataclasses.replace(launch, addresses=find_addresses(allgather)), generate_key(allgather)
+    )
     control = TcpControlPlane(TcpTransport(mesh))
     backend = HostBackend("mpi", control, ElasticMpiTransport(mpi, mesh))
     backend.members = Membership(mesh, backend.reconnect)
@@ -67,26 +77,33 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
 def _import_mpi() -> ModuleType:
     # A waiting rank must yield its core to one that computes.
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
-    # Above this size Open MPI uses its rendezvous protocol, whose reply queues behind the data going the other way, so that
-    # the two directions take turns. Plans post their receives first, so eager sends are safe.
+    # Above this size Open MPI uses its rendezvous protocol, whose reply queues behind the data
+    # going the other way, so that the two directions take turns. Plans post their receives first,
+    # so eager sends are safe.
     os.environ.setdefault("OMPI_MCA_btl_tcp_eager_limit", str(2 * DEFAULT_CHUNK_BYTES))
     from mpi4py import MPI
 
     if (level := MPI.Query_thread()) < MPI.THREAD_MULTIPLE:
         library = MPI.Get_library_version().splitlines()[0]
-        raise LaunchError("Several threads call MPI at once, so it needs MPI_THREAD_MULTIPLE.", level=level, library=library)
+        raise LaunchError(
+            "Several threads call MPI at once, so it needs MPI_THREAD_MULTIPLE.",
+            level=level,
+            library=library,
+        )
     return MPI
 
 
 def _warn_of_core_binding(rank: int) -> None:
     if rank == 0 and is_bound_to_one_core():
         _log.warning(
-            "mpirun binds each process to one core, which all of TensorFlow's threads must share. Start it with `mpirun "
-            "--bind-to none ...`, or use `tfdist run`."
+            "mpirun binds each process to one core, which all of TensorFlow's threads must "
+            "share. Start it with `mpirun --bind-to none ...`, or use `tfdist run`."
         )
 
 
 def is_bound_to_one_core() -> bool:
-    """Whether this process is bound to one of several cores, which is mpirun's default for up to two processes."""
+    """Whether this process is bound to one of several cores, which is mpirun's default for up to
+    two processes.
+    """
     mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return mine == 1 and (os.cpu_count() or 1) > 1

@@ -30,10 +30,14 @@ class MpiControlPlane(ControlPlane):
         row_bytes = int(np.prod(array.shape[1:], dtype=np.int64)) * array.itemsize
         counts = np.empty(self.size, np.int64)
         # Only this call waits for late ranks, so the blocking ones below do not spin for long.
-        wait_until(self._comm.Iallgather(np.array([len(array)], np.int64), counts).Test, self._interrupt)
+        wait_until(
+            self._comm.Iallgather(np.array([len(array)], np.int64), counts).Test, self._interrupt
+        )
         gathered = np.empty((int(counts.sum()), *array.shape[1:]), array.dtype)
         if counts.sum() * row_bytes <= _MAX_BYTES:
-            self._comm.Allgatherv(as_bytes(array), [as_bytes(gathered), (counts * row_bytes).tolist()])
+            self._comm.Allgatherv(
+                as_bytes(array), [as_bytes(gathered), (counts * row_bytes).tolist()]
+            )
             return gathered
         for root, rows in enumerate(np.split(gathered, np.cumsum(counts)[:-1])):
             if root == self.rank:

@@ -29,7 +29,10 @@ class MpiMailbox:
 
     def receive(self) -> Iterator[tuple[int, Message]]:
         status = self._mpi.Status()
-        while any(not self._mpi.Is_finalized() and self._comm.Iprobe(status=status) for _ in range(_PROBES)):
+        while any(
+            not self._mpi.Is_finalized() and self._comm.Iprobe(status=status)
+            for _ in range(_PROBES)
+        ):
             data = bytearray(status.Get_count())
             self._comm.Recv(data, status.Get_source())
             yield status.Get_source(), json.loads(data)

@@ -40,23 +40,30 @@ class MpiTransport(Transport):
         return self._comm.Irecv(as_bytes(view), source)
 
     def among(self, groups: Sequence[Sequence[int]]) -> MpiTransport:
-        number, mine = next((number, ranks) for number, ranks in enumerate(groups) if self.rank in ranks)
-        return MpiTransport(self._mpi, self._comm.Split(number, list(mine).index(self.rank)), self._interrupt)
+        number, mine = next(
+            (number, ranks) for number, ranks in enumerate(groups) if self.rank in ranks
+        )
+        return MpiTransport(
+            self._mpi, self._comm.Split(number, list(mine).index(self.rank)), self._interrupt
+        )
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
         return list(wait_until(lambda: self._mpi.Request.Testsome(requests), self._interrupt))
 
 
 class ElasticMpiTransport(Transport):
-    """Point-to-point messages among the remaining ranks; MPI's fault tolerance extension, ULFM, keeps these working after a loss.
+    """Point-to-point messages among the remaining ranks; MPI's fault tolerance extension, ULFM,
+    keeps these working after a loss.
 
-    Each set of ranks has its own tag on one communicator. Shrinking the communicator instead would wait for every living rank,
-    also for one that is evicted because it stalls or has caught an error.
+    Each set of ranks has its own tag on one communicator. Shrinking the communicator instead would
+    wait for every living rank, also for one that is evicted because it stalls or has caught an
+    error.
     """
 
     def __init__(self, mpi: ModuleType, mesh: ElasticMesh) -> None:
         self._mpi, self._comm, self._mesh, self._checked_s = mpi, mpi.COMM_WORLD.Dup(), mesh, 0.0
-        self._abandoned: dict[int, MPI.Request] = {}  # by id, of subgroups too; they keep buffers that MPI may still use
+        # By id, of subgroups too; they keep buffers that MPI may still use.
+        self._abandoned: dict[int, MPI.Request] = {}
         self._select(range(mesh.size))
 
     def _select(self, ranks: Sequence[int]) -> None:
@@ -70,7 +77,9 @@ class ElasticMpiTransport(Transport):
         for source in ranks:  # a sender holds its buffer until the message is received
             with contextlib.suppress(self._mpi.Exception):
                 while self._comm.Iprobe(source, status=status) and status.Get_tag() < self._tag:
-                    request = self._comm.Irecv(bytearray(status.Get_count()), source, status.Get_tag())
+                    request = self._comm.Irecv(
+                        bytearray(status.Get_count()), source, status.Get_tag()
+                    )
                     self._abandoned[id(request)] = request
         for key, request in list(self._abandoned.items()):
             with contextlib.suppress(self._mpi.Exception):
@@ -87,7 +96,9 @@ class ElasticMpiTransport(Transport):
 
     def among(self, groups: Sequence[Sequence[int]]) -> ElasticMpiTransport:
         subgroup = copy.copy(self)
-        subgroup._select([self._ranks[index] for index in next(group for group in groups if self.rank in group)])
+        subgroup._select(
+            [self._ranks[index] for index in next(group for group in groups if self.rank in group)]
+        )
         return subgroup
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
@@ -113,11 +124,14 @@ class ElasticMpiTransport(Transport):
         raise ConnectionError(self._failure)
 
 
-def wait_until(poll: Callable[[], _Result], interrupt: Interrupt | None = None, *, awake_s: float = 0) -> _Result:
-    """Polls until the result is true: a few times at once, which suits shared memory, then with exponential backoff.
+def wait_until(
+    poll: Callable[[], _Result], interrupt: Interrupt | None = None, *, awake_s: float = 0
+) -> _Result:
+    """Polls until the result is true: a few times at once, which suits shared memory, then with
+    exponential backoff.
 
-    MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only yields the core between polls,
-    since waking up takes as long as a short message.
+    MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only
+    yields the core between polls, since waking up takes as long as a short message.
     """
     for _ in range(_IMMEDIATE_POLLS):
         if answer := poll():
@@ -130,7 +144,8 @@ def wait_until(poll: Callable[[], _Result], interrupt: Interrupt | None = None, 
     sleep_s = _MIN_SLEEP_S
     while not (answer := poll()):
         if interrupt and interrupt.reason:
-            # It holds the pending requests, whose buffers MPI may use until it is finalized, after Python has freed its objects.
+            # It holds the pending requests, whose buffers MPI may use until it is finalized, after
+            # Python has freed its objects.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(poll))
             interrupt.check()
         time.sleep(sleep_s)

@@ -15,13 +15,16 @@ from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
 class HostBackend(Backend):
-    """Passes tensors as NumPy arrays through `tf.numpy_function`; on GPUs each is copied to the host and back.
+    """Passes tensors as NumPy arrays through `tf.numpy_function`; on GPUs each is copied to the
+    host and back.
 
     Args:
         name: The value of `communicator=`, such as "mpi".
         control: Carries all-gathers and small all-reduces.
-        transport: Point-to-point messages. In an elastic job, it and `control` have `connect(ranks)`.
-        all_reduce_array: The library's own all-reduce. Defaults to a ring all-reduce over `transport`.
+        transport: Point-to-point messages. In an elastic job, it and `control` have
+            `connect(ranks)`.
+        all_reduce_array: The library's own all-reduce. Defaults to a ring all-reduce over
+            `transport`.
     """
 
     in_order = True
@@ -35,7 +38,9 @@ class HostBackend(Backend):
         all_reduce_array: Callable[[np.ndarray], np.ndarray] | None = None,
     ) -> None:
         self.name, self.control, self.transport = name, control, transport
-        self._all_reduce = all_reduce_array or (lambda array: self._ring(array.flatten()).reshape(array.shape))
+        self._all_reduce = all_reduce_array or (
+            lambda array: self._ring(array.flatten()).reshape(array.shape)
+        )
         self._update_size()
 
     def reconnect(self, ranks: Sequence[int]) -> None:
@@ -46,7 +51,9 @@ class HostBackend(Backend):
 
     def _update_size(self) -> None:
         self.size = self.control.size
-        self._ring = PlannedAllReduce(PlanRunner(self.transport), lambda length, itemsize: ring(self.size, length))
+        self._ring = PlannedAllReduce(
+            PlanRunner(self.transport), lambda length, itemsize: ring(self.size, length)
+        )
 
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         return [call_on_host(self._all_reduce, tensor, name, tensor.shape) for tensor in tensors]
@@ -65,13 +72,20 @@ class PlannedSubgroup(Subgroup):
         self.size, self.rank = transport.size, transport.rank
         self._runner = PlanRunner(transport)
         self._pool = BufferPool()
-        self._scatter = PlannedAllReduce(self._runner, lambda length, itemsize: ring_reduce_scatter(self.size, length))
-        self._gather = PlannedAllReduce(self._runner, lambda length, itemsize: ring_all_gather(self.size, length))
-        self._all_reduce = PlannedAllReduce(self._runner, lambda length, itemsize: ring(self.size, length))
+        self._scatter = PlannedAllReduce(
+            self._runner, lambda length, itemsize: ring_reduce_scatter(self.size, length)
+        )
+        self._gather = PlannedAllReduce(
+            self._runner, lambda length, itemsize: ring_all_gather(self.size, length)
+        )
+        self._all_reduce = PlannedAllReduce(
+            self._runner, lambda length, itemsize: ring(self.size, length)
+        )
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         def scatter(array: np.ndarray) -> np.ndarray:
-            shard = self._pool.take_rounded(array.size // self.size, array.dtype)  # a view would keep the whole tensor alive
+            # A view would keep the whole tensor alive.
+            shard = self._pool.take_rounded(array.size // self.size, array.dtype)
             shard[:] = self._scatter(array)[self.rank * shard.size : (self.rank + 1) * shard.size]
             return shard
 
@@ -97,12 +111,21 @@ class PlannedSubgroup(Subgroup):
 
         return self._call(exchange, tensor, name)
 
-    def _call(self, function: Callable[[np.ndarray], np.ndarray], tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return tensor if self.size == 1 else tf.numpy_function(function, [tensor], tensor.dtype, name=name)
+    def _call(
+        self, function: Callable[[np.ndarray], np.ndarray], tensor: tf.Tensor, name: str
+    ) -> tf.Tensor:
+        return (
+            tensor
+            if self.size == 1
+            else tf.numpy_function(function, [tensor], tensor.dtype, name=name)
+        )
 
 
 def call_on_host(
-    function: Callable[[np.ndarray], np.ndarray], tensor: tf.Tensor, name: str, shape: Iterable[int | None]
+    function: Callable[[np.ndarray], np.ndarray],
+    tensor: tf.Tensor,
+    name: str,
+    shape: Iterable[int | None],
 ) -> tf.Tensor:
     """Applies a NumPy function to a tensor, and sets the shape of the result."""
     result = tf.numpy_function(function, [tensor], tensor.dtype, name=name)

@@ -11,7 +11,8 @@ _MAX_SIZES = 1024
 
 
 class BufferPool:
-    """Reuses an array once nothing refers to it or to a view of it; evicts the least recently used sizes.
+    """Reuses an array once nothing refers to it or to a view of it; evicts the least recently used
+    sizes.
 
     Example:
         >>> pool = BufferPool()
@@ -36,11 +37,14 @@ class BufferPool:
         return buffer[start : start + size_bytes].view(dtype)
 
     def take_rounded(self, length: int, dtype: np.dtype[np.generic]) -> np.ndarray:
-        """The same from a buffer whose length is a power of two, so that arrays of similar lengths share their buffers."""
+        """The same from a buffer whose length is a power of two, so that arrays of similar lengths
+        share their buffers.
+        """
         return self.take(1 << (length - 1).bit_length(), dtype)[:length]
 
     def _free(self, size_bytes: int) -> np.ndarray:
-        buffers = self._buffers[size_bytes] = self._buffers.pop(size_bytes, [])  # moves it to the end
+        # Moves it to the end.
+        buffers = self._buffers[size_bytes] = self._buffers.pop(size_bytes, [])
         if len(self._buffers) > _MAX_SIZES:
             del self._buffers[next(iter(self._buffers))]
         for index, count in enumerate(_references(buffers)):
@@ -51,7 +55,9 @@ class BufferPool:
 
 
 def _references(buffers: list[np.ndarray]) -> list[int]:
-    """The reference count of each buffer; every view adds one, also a view that TensorFlow holds."""
+    """The reference count of each buffer; every view adds one, also a view that TensorFlow
+    holds.
+    """
     return [sys.getrefcount(buffer) for buffer in buffers]
 
 

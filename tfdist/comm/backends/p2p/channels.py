@@ -21,7 +21,9 @@ class Kind(NamedTuple):
 
 
 class Outbox:
-    """A send queue: a background thread sends lists of arrays, in order, to the only other rank of a transport."""
+    """A send queue: a background thread sends lists of arrays, in order, to the only other rank of
+    a transport.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -30,7 +32,9 @@ class Outbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-outbox").start()
 
     def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
-        """Queues arrays, which a receiver that expects a later epoch discards; raises the error of an earlier send."""
+        """Queues arrays, which a receiver that expects a later epoch discards; raises the error of
+        an earlier send.
+        """
         if self._error is not None:
             raise self._error
         self._waiting.put((epoch, pack(arrays)))
@@ -40,13 +44,17 @@ class Outbox:
             epoch, message = self._waiting.get()
             try:
                 for part in (np.array([epoch, message.size], np.int64), message):
-                    self._transport.wait_some([self._transport.send(part, 1 - self._transport.rank)])
+                    self._transport.wait_some(
+                        [self._transport.send(part, 1 - self._transport.rank)]
+                    )
             except Exception as error:
                 self._error = error
 
 
 class Inbox:
-    """A receive queue: a background thread receives what an `Outbox` sends, over a dedicated transport."""
+    """A receive queue: a background thread receives what an `Outbox` sends, over a dedicated
+    transport.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -60,7 +68,9 @@ class Inbox:
             self._expected.put(epoch)
 
     def get(self, kinds: Sequence[Kind]) -> list[np.ndarray]:
-        """Waits for the next message, whose arrays are of these kinds; raises if the sender is lost."""
+        """Waits for the next message, whose arrays are of these kinds; raises if the sender is
+        lost.
+        """
         found = self._arrived.get()
         if isinstance(found, Exception):
             raise found
@@ -106,7 +116,13 @@ def unpack(message: np.ndarray, kinds: Sequence[Kind]) -> list[np.ndarray]:
     count = sum(kind.dimensions for kind in kinds)
     left = iter(message[: 8 * count].view(np.int64).tolist())
     shapes = [[next(left) for _ in range(kind.dimensions)] for kind in kinds]
-    sizes = [math.prod(shape) * np.dtype(kind.dtype).itemsize for shape, kind in zip(shapes, kinds, strict=True)]
+    sizes = [
+        math.prod(shape) * np.dtype(kind.dtype).itemsize
+        for shape, kind in zip(shapes, kinds, strict=True)
+    ]
     _, *starts, _ = aligned_offsets([8 * count, *sizes], 1)
     parts = (message[start : start + size] for start, size in zip(starts, sizes, strict=True))
-    return [part.view(kind.dtype).reshape(shape) for part, kind, shape in zip(parts, kinds, shapes, strict=True)]
+    return [
+        part.view(kind.dtype).reshape(shape)
+        for part, kind, shape in zip(parts, kinds, shapes, strict=True)
+    ]

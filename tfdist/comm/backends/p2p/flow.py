@@ -24,7 +24,8 @@ class RankSchedule(NamedTuple):
 
     Args:
         receives, sends: In the order of rounds.
-        needs: For each of `receives` and then of `sends`, how many receives must be applied before it.
+        needs: For each of `receives` and then of `sends`, how many receives must be applied before
+            it.
         needed_by: For each receive, the messages that depend on it.
         added: The number of received elements that are added.
     """
@@ -39,8 +40,9 @@ class RankSchedule(NamedTuple):
 def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
     """Compiles a plan for one rank, into messages of at most `chunk` elements.
 
-    A message depends on the receives of earlier rounds that overlap it: a send, since it carries their sum; a receive, so that the
-    order of additions is fixed and the result is bitwise reproducible.
+    A message depends on the receives of earlier rounds that overlap it: a send, since it carries
+    their sum; a receive, so that the order of additions is fixed and the result is bitwise
+    reproducible.
 
     Example:
         >>> from tfdist.plans.ring import ring
@@ -76,7 +78,10 @@ def _dependencies(receives: list[Chunk], sends: list[Chunk]) -> tuple[np.ndarray
         # Sorted by start, the receives that may overlap a message are adjacent.
         first = np.searchsorted(np.maximum.accumulate(stops[of_round]), starts[later], side="right")
         counts = np.maximum(np.searchsorted(starts[of_round], stops[later]) - first, 0)
-        waiting, begins = np.repeat(later, counts), np.repeat(first - np.cumsum(counts) + counts, counts)
+        waiting, begins = (
+            np.repeat(later, counts),
+            np.repeat(first - np.cumsum(counts) + counts, counts),
+        )
         receive = of_round[begins + np.arange(len(begins))]
         pairs.append(np.stack([waiting, receive])[:, stops[receive] > starts[waiting]])
     waiting, receive = np.concatenate(pairs, axis=1)
@@ -107,7 +112,11 @@ class Flow:
         for message in schedule.receives:
             self.needs[len(self.views)] += 1
             length = message.stop - message.start
-            self.views.append(scratch[used : used + length] if message.add else array[message.start : message.stop])
+            self.views.append(
+                scratch[used : used + length]
+                if message.add
+                else array[message.start : message.stop]
+            )
             used += length * message.add
         self.views += [array[message.start : message.stop] for message in schedule.sends]
 

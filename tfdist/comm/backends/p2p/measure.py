@@ -19,7 +19,9 @@ _LONG = 2**20
 
 
 def measure_network(communicator: Communicator, topology: Topology) -> Network:
-    """Times messages between neighbours inside the hosts and across, and additions; all ranks get the same answer.
+    """Times messages between neighbours inside the hosts and across, and additions.
+
+    All ranks get the same answer.
 
     ```
     inside    ranks 0 and 1 of each host exchange arrays, all hosts at once
@@ -27,7 +29,8 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     latency = time of 1 element;      bytes per second = bytes of 2^20 elements / (their time - latency)
     ```
 
-    Takes about 0.1 s on a wire of 1 Gbit/s. A level that the job does not have is taken to be as fast as the other one.
+    Takes about 0.1 s on a wire of 1 Gbit/s. A level that the job does not have is taken to be as
+    fast as the other one.
     """
     control, backend = communicator
     if backend.transport is None or backend.size == 1:
@@ -46,19 +49,28 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     return Network(links[0], links[-1], array.nbytes / max(add_s, 1e-9))
 
 
-def _measure_link(control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]]) -> Link:
+def _measure_link(
+    control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]]
+) -> Link:
     latency_s = _slowest_s(control, _exchange(control, runner, pairs, 1))
     time_s = _slowest_s(control, _exchange(control, runner, pairs, _LONG))
-    # On a busy machine the short message may be the slower one; then the long one alone bounds the bandwidth.
+    # On a busy machine the short message may be the slower one; then the long one alone bounds the
+    # bandwidth.
     return Link(latency_s, 4 * _LONG / (time_s - latency_s if time_s > latency_s else time_s))
 
 
-def _exchange(control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]], length: int) -> Callable[[], None]:
+def _exchange(
+    control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]], length: int
+) -> Callable[[], None]:
     """Both ranks of each pair send `length` elements to the other."""
     first, second = np.array(pairs).T
     both = np.concatenate([first, second]), np.concatenate([second, first])
     starts = np.repeat([0, length], len(pairs))
-    plan = Plan(control.size, 2 * length, lambda: iter([transfers(*both, starts, starts + length, add=False)]))
+    plan = Plan(
+        control.size,
+        2 * length,
+        lambda: iter([transfers(*both, starts, starts + length, add=False)]),
+    )
     rounds, array = runner.compile(plan, 4), np.zeros(2 * length, np.float32)
     return lambda: runner.run(rounds, array)
 

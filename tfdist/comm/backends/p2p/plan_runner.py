@@ -24,8 +24,9 @@ class PlanRunner:
     a chunk arrives    array[chunk] += received        and the sends that depend on it start, while later chunks are in flight
     ```
 
-    No round waits for the previous one to end, and all receives are posted at once: a window of a few chunks would leave a link
-    with a long queue idle. Replacing is safe, since the incoming sum contains what was sent from there.
+    No round waits for the previous one to end, and all receives are posted at once: a window of a
+    few chunks would leave a link with a long queue idle. Replacing is safe, since the incoming sum
+    contains what was sent from there.
 
     After a rank is lost it holds stale requests, so the remaining ranks need a new runner.
     """
@@ -36,13 +37,17 @@ class PlanRunner:
         self._requests: list[object] = []
         self._messages: list[tuple[Flow, int]] = []
         # Pending sends by peer, in the order in which the peer expects them.
-        self._outgoing: dict[int, collections.deque[tuple[Flow, int]]] = collections.defaultdict(collections.deque)
+        self._outgoing: dict[int, collections.deque[tuple[Flow, int]]] = collections.defaultdict(
+            collections.deque
+        )
 
     def compile(self, plan: Plan, itemsize: int) -> RankSchedule:
         """This rank's messages and their dependencies; `itemsize` is in bytes."""
         if plan.size != self._transport.size:
             raise InvalidArgumentError(
-                "The plan is for a different number of ranks, and would hang.", plan_size=plan.size, ranks=self._transport.size
+                "The plan is for a different number of ranks, and would hang.",
+                plan_size=plan.size,
+                ranks=self._transport.size,
             )
         # Short arrays are chunked too, so that sending and receiving overlap.
         quarter_bytes = plan.length * itemsize // (4 * plan.size)
@@ -88,22 +93,37 @@ class PlanRunner:
         self._messages.append((flow, message))
 
     def exchange(self, outgoing: np.ndarray, incoming: np.ndarray) -> None:
-        """All-to-all: sends row r of a matrix to rank r and receives a row from each; this rank's row is untouched."""
+        """All-to-all: sends row r of a matrix to rank r and receives a row from each.
+
+        This rank's row is untouched.
+        """
         others = [rank for rank in range(self._transport.size) if rank != self._transport.rank]
         chunk = max(1, self._chunk_bytes // outgoing.itemsize)
-        chunks = [(rank, slice(start, start + chunk)) for rank in others for start in range(0, outgoing.shape[1], chunk)]
-        requests = [self._transport.receive(incoming[rank, columns], rank) for rank, columns in chunks]
-        requests += [self._transport.send(outgoing[rank, columns], rank) for rank, columns in chunks]
+        chunks = [
+            (rank, slice(start, start + chunk))
+            for rank in others
+            for start in range(0, outgoing.shape[1], chunk)
+        ]
+        requests = [
+            self._transport.receive(incoming[rank, columns], rank) for rank, columns in chunks
+        ]
+        requests += [
+            self._transport.send(outgoing[rank, columns], rank) for rank, columns in chunks
+        ]
         self._transport.wait_all(requests)
 
 
 class PlannedAllReduce:
-    """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all ranks."""
+    """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all
+    ranks.
+    """
 
     def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
         self._runner, self.progress = runner, runner.progress
         cache = functools.lru_cache(_MAX_CACHED_PLANS)
-        self._schedule_for = cache(lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize))
+        self._schedule_for = cache(
+            lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize)
+        )
 
     def __call__(self, array: np.ndarray) -> np.ndarray:
         """All-reduces a 1-D array in place, and returns it."""
@@ -111,5 +131,7 @@ class PlannedAllReduce:
         return array
 
     def begin(self, array: np.ndarray) -> Flow:
-        """Starts an all-reduce without blocking: call `progress` until the flow has no messages left."""
+        """Starts an all-reduce without blocking: call `progress` until the flow has no messages
+        left.
+        """
         return self._runner.begin(self._schedule_for(array.size, array.itemsize), array)

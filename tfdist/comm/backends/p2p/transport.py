@@ -15,7 +15,8 @@ DEFAULT_CHUNK_BYTES = 2**20
 class Transport(abc.ABC):
     """Non-blocking sends and receives of NumPy views.
 
-    Messages between two ranks match in the order in which both post them. A view must not be touched until its request completes.
+    Messages between two ranks match in the order in which both post them. A view must not be
+    touched until its request completes.
     """
 
     rank: int
@@ -27,7 +28,10 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def receive(self, view: np.ndarray, source: int) -> object:
-        """Starts to receive into a contiguous view of the length and dtype that was sent; returns a request."""
+        """Starts to receive into a contiguous view of the length and dtype that was sent.
+
+        Returns a request.
+        """
 
     @abc.abstractmethod
     def among(self, groups: Sequence[Sequence[int]]) -> Transport:
@@ -35,7 +39,9 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def wait_some(self, requests: list[Any]) -> list[int]:
-        """Waits until some requests complete, and returns their indices; at least one must be pending."""
+        """Waits until some requests complete, and returns their indices; at least one must be
+        pending.
+        """
 
     def wait_all(self, requests: list[Any]) -> None:
         """Waits until all requests complete."""

@@ -29,8 +29,11 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
     """
     mesh, interrupt = _mesh(launch), Interrupt()
     backend = _create_backend(mesh, interrupt=interrupt)
-    backend.hosts = tuple(address.rpartition(":")[0] for address in launch.addresses) if launch else ()
-    # Barriers use their own connections: a rank may announce its exit while the others wait for it in an all-reduce.
+    backend.hosts = (
+        tuple(address.rpartition(":")[0] for address in launch.addresses) if launch else ()
+    )
+    # Barriers use their own connections: a rank may announce its exit while the others wait for it
+    # in an all-reduce.
     control = TcpControlPlane(TcpTransport(mesh))
     control.tensor_interrupt = interrupt
     return control, backend
@@ -49,13 +52,24 @@ def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
     return backend
 
 
-def _create_backend(mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None) -> HostBackend:
-    """The control plane and the transport get separate connections, since different threads use them."""
-    return HostBackend("tcp", TcpControlPlane(TcpTransport(mesh, ranks, interrupt)), TcpTransport(mesh, ranks, interrupt))
+def _create_backend(
+    mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
+) -> HostBackend:
+    """The control plane and the transport get separate connections, since different threads use
+    them.
+    """
+    return HostBackend(
+        "tcp",
+        TcpControlPlane(TcpTransport(mesh, ranks, interrupt)),
+        TcpTransport(mesh, ranks, interrupt),
+    )
 
 
 def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
-    """Connects the mesh of an elastic job. If a rank does not start, it exits so that our launcher may restart the job."""
+    """Connects the mesh of an elastic job.
+
+    If a rank does not start, it exits so that our launcher may restart the job.
+    """
     try:
         mesh = cast(ElasticMesh, _mesh(launch, key, is_elastic=True))
     except TimeoutError as error:
@@ -71,11 +85,16 @@ def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
 def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> Mesh:
     """One mesh a process, whatever the number of strategies, since it holds the process's port."""
     if launch is None or not launch.addresses:
-        raise InvalidArgumentError("Ranks find each other by TF_CONFIG, which `tfdist run --launcher tensorflow` sets.")
-    given = launch.rank, launch.addresses, _seconds("TFDIST_START_TIMEOUT_S", 30.0), key  # as horovodrun's
+        raise InvalidArgumentError(
+            "Ranks find each other by TF_CONFIG, which `tfdist run --launcher tensorflow` sets."
+        )
+    # As horovodrun's.
+    given = launch.rank, launch.addresses, _seconds("TFDIST_START_TIMEOUT_S", 30.0), key
     if not is_elastic:
         return Mesh(*given)
-    return ElasticMesh(*given, is_joining=bool(os.environ.get(JOINING)), silence_s=_seconds(SILENCE, 15.0))
+    return ElasticMesh(
+        *given, is_joining=bool(os.environ.get(JOINING)), silence_s=_seconds(SILENCE, 15.0)
+    )
 
 
 def _seconds(variable: str, default_s: float) -> float:
@@ -83,4 +102,6 @@ def _seconds(variable: str, default_s: float) -> float:
     try:
         return float(text)
     except ValueError as error:
-        raise InvalidArgumentError(f"{variable} must be a number of seconds.", **{variable: text}) from error
+        raise InvalidArgumentError(
+            f"{variable} must be a number of seconds.", **{variable: text}
+        ) from error

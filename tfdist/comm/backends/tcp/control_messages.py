@@ -28,8 +28,12 @@ def receive_message(connection: socket.socket) -> Message:
     return message
 
 
-def receive_part(connection: socket.socket, buffer: bytearray, max_bytes: int = MAX_BYTES) -> Message | None:
-    """Reads once into `buffer`; when that completes a message, empties it and returns the message."""
+def receive_part(
+    connection: socket.socket, buffer: bytearray, max_bytes: int = MAX_BYTES
+) -> Message | None:
+    """Reads once into `buffer`; when that completes a message, empties it and returns the
+    message.
+    """
     if not (part := connection.recv(min(_missing_bytes(buffer, max_bytes), 2**16))):
         raise ConnectionError("the peer has closed the connection")
     buffer += part
@@ -40,7 +44,9 @@ def receive_part(connection: socket.socket, buffer: bytearray, max_bytes: int = 
     except (ValueError, RecursionError):
         message = None
     if not isinstance(message, dict):
-        raise CommunicationError("A control message must be a JSON object.", start=bytes(buffer[:32]))
+        raise CommunicationError(
+            "A control message must be a JSON object.", start=bytes(buffer[:32])
+        )
     buffer.clear()
     return message
 
@@ -48,7 +54,9 @@ def receive_part(connection: socket.socket, buffer: bytearray, max_bytes: int = 
 def _missing_bytes(buffer: bytearray, max_bytes: int) -> int:
     length: int = _LENGTH.unpack_from(buffer)[0] if len(buffer) >= _LENGTH.size else 0
     if length > max_bytes:
-        raise CommunicationError(f"A control message must not exceed {max_bytes} bytes.", length=length)
+        raise CommunicationError(
+            f"A control message must not exceed {max_bytes} bytes.", length=length
+        )
     return _LENGTH.size + length - len(buffer)
 
 
@@ -56,7 +64,10 @@ def readable(connections: Mapping[int, socket.socket], timeout_ms: int) -> list[
     """Waits for connections that are readable or broken, and returns their ranks."""
     if not connections:
         return []
-    poll, by_fd = select.poll(), {connection.fileno(): rank for rank, connection in connections.items()}
+    poll, by_fd = (
+        select.poll(),
+        {connection.fileno(): rank for rank, connection in connections.items()},
+    )
     for fd in by_fd:
         poll.register(fd, select.POLLIN)
     return [by_fd[fd] for fd, _ in poll.poll(timeout_ms)]

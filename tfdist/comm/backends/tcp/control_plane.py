@@ -12,7 +12,9 @@ from tfdist.plans.doubling import doubling
 
 
 class TcpControlPlane(ControlPlane):
-    """All-gathers by direct sends and all-reduces by recursive doubling, over a dedicated transport."""
+    """All-gathers by direct sends and all-reduces by recursive doubling, over a dedicated
+    transport.
+    """
 
     def __init__(self, transport: TcpTransport) -> None:
         self._transport = transport
@@ -33,14 +35,22 @@ class TcpControlPlane(ControlPlane):
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
         array = np.ascontiguousarray(array)
         lengths = np.full((self.size, 1), len(array), np.int64)
-        self._awaited = {rank: self._transport.receive(lengths[rank], rank) for rank in self._others}
-        sends = [self._transport.send(part, rank) for rank in self._others for part in (lengths[self.rank], array)]
+        self._awaited = {
+            rank: self._transport.receive(lengths[rank], rank) for rank in self._others
+        }
+        sends = [
+            self._transport.send(part, rank)
+            for rank in self._others
+            for part in (lengths[self.rank], array)
+        ]
         self._transport.wait_all(list(self._awaited.values()))
         ends = np.cumsum(lengths)
         gathered = np.empty((int(ends[-1]), *array.shape[1:]), array.dtype)
         parts = np.split(gathered, ends[:-1])
         parts[self.rank][...] = array
-        self._transport.wait_all([*sends, *(self._transport.receive(parts[rank], rank) for rank in self._others)])
+        self._transport.wait_all(
+            [*sends, *(self._transport.receive(parts[rank], rank) for rank in self._others)]
+        )
         return gathered
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
@@ -50,12 +60,14 @@ class TcpControlPlane(ControlPlane):
             if turn.source is not None:
                 requests.append(self._transport.receive(received, turn.source))
                 if number == 0 and doubling(turn.source, self.size)[0].destination == self.rank:
-                    self._awaited = {turn.source: requests[0]}  # a partner of a later round may itself be waiting, not late
+                    # A partner of a later round may itself be waiting, not late.
+                    self._awaited = {turn.source: requests[0]}
             if turn.destination is not None:
                 requests.append(self._transport.send(total, turn.destination))
             self._transport.wait_all(requests)
             if turn.source is not None:
-                with np.errstate(all="ignore"):  # infinities and NaNs must propagate without a warning
+                # Infinities and NaNs must propagate without a warning.
+                with np.errstate(all="ignore"):
                     total = total + received if turn.adds else received
         return total
 
@@ -63,7 +75,11 @@ class TcpControlPlane(ControlPlane):
         """Down a binary tree, in which a rank passes one chunk on while it receives the next."""
         array, position, sends = np.array(array, order="C"), (self.rank - root) % self.size, []
         parent = ((position - 1) // 2 + root) % self.size
-        children = [(child + root) % self.size for child in (2 * position + 1, 2 * position + 2) if child < self.size]
+        children = [
+            (child + root) % self.size
+            for child in (2 * position + 1, 2 * position + 2)
+            if child < self.size
+        ]
         for start in range(0, array.nbytes, DEFAULT_CHUNK_BYTES):
             chunk = as_bytes(array)[start : start + DEFAULT_CHUNK_BYTES]
             if position:

@@ -10,7 +10,12 @@ import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_message, send_message
+from tfdist.comm.backends.tcp.control_messages import (
+    Message,
+    readable,
+    receive_message,
+    send_message,
+)
 from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL, JoinRequests
 from tfdist.comm.backends.tcp.mesh import Mesh, set_options
 from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError, has_ended
@@ -32,13 +37,14 @@ class ElasticMesh(Mesh):
     the leader                    waits for all that it reaches, and sends them      "list"
     ```
 
-    If the leader exits meanwhile, the next rank leads. A rank that finds the list stale starts another round. Mesh ranks are
-    permanent, so a late message is never attributed to another rank.
+    If the leader exits meanwhile, the next rank leads. A rank that finds the list stale starts
+    another round. Mesh ranks are permanent, so a late message is never attributed to another rank.
 
-    A joining worker connects to any rank, asks for what it needs, waits until it is on a list, and connects to all ranks on it.
+    A joining worker connects to any rank, asks for what it needs, waits until it is on a list, and
+    connects to all ranks on it.
 
-    An exiting process closes its connections, after "leave" if it has finished; a network partition does not, and only the side
-    with the quorum continues. An evicted rank receives "out".
+    An exiting process closes its connections, after "leave" if it has finished; a network partition
+    does not, and only the side with the quorum continues. An evicted rank receives "out".
 
     Args:
         rank, addresses, timeout_s, key: See `Mesh`.
@@ -63,10 +69,17 @@ class ElasticMesh(Mesh):
         is_joining: bool = False,
         silence_s: float = 15.0,
     ) -> None:
-        self.epoch, self.is_broken, self._is_evicted, self.is_joining, self._silence_s = 0, False, False, is_joining, silence_s
+        self.epoch, self.is_broken, self._is_evicted, self.is_joining, self._silence_s = (
+            0,
+            False,
+            False,
+            is_joining,
+            silence_s,
+        )
         self._members, self._ended = set(range(len(addresses))), set[int]()
         self._reports: dict[int, Message] = {}  # the "here" of other ranks
-        self.failures: dict[int, tuple[float, list[int]]] = {}  # when and where `fit` has raised on other ranks
+        # When and where `fit` has raised on other ranks.
+        self.failures: dict[int, tuple[float, list[int]]] = {}
         self.failed_ranks: Callable[[float], list[int]] = lambda age_s: []  # those of them to evict
         self._contact: socket.socket | None = None
         self._read_lock, self._heartbeat_s = threading.Lock(), 0.0
@@ -86,8 +99,14 @@ class ElasticMesh(Mesh):
         third_s = max(1, round(self._silence_s / 3))
         for connection in connections.values():
             connection.setblocking(True)  # a late rank is not lost
-            # Without TCP_USER_TIMEOUT, the last message to a lost host is retransmitted for a quarter of an hour.
-            set_options(connection, TCP_USER_TIMEOUT=2000 * third_s, TCP_KEEPIDLE=third_s, TCP_KEEPINTVL=third_s)
+            # Without TCP_USER_TIMEOUT, the last message to a lost host is retransmitted for a
+            # quarter of an hour.
+            set_options(
+                connection,
+                TCP_USER_TIMEOUT=2000 * third_s,
+                TCP_KEEPIDLE=third_s,
+                TCP_KEEPINTVL=third_s,
+            )
             if self._alarm is not None:
                 self._alarm.register(connection, select.EPOLLIN)
         return connections
@@ -99,24 +118,36 @@ class ElasticMesh(Mesh):
                 each.close()
 
     def check_peers(self, awaited: Collection[int] = ()) -> None:
-        """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it is `awaited`."""
+        """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it
+        is `awaited`.
+        """
         has_failures = any(rank in self._watched for rank in self.failed_ranks(_FAIL_ALIKE_S))
-        if self.is_evicted(unless_broken=True) or self.is_broken or has_failures or self._ended.intersection(awaited):
+        if (
+            self.is_evicted(unless_broken=True)
+            or self.is_broken
+            or has_failures
+            or self._ended.intersection(awaited)
+        ):
             self.mark_broken()
             raise ConnectionError("A rank has exited, or has lost another one.")
 
     def is_evicted(self, *, unless_broken: bool = False) -> bool:
         """Reads all pending messages; returns whether the others continue without this rank."""
         with self._read_lock:
-            watched = {} if unless_broken and self.is_broken else self._watched  # another thread may be about to agree
+            # Another thread may be about to agree.
+            watched = {} if unless_broken and self.is_broken else self._watched
             while ranks := readable(watched, 0):
                 # A "stop" of an earlier epoch is ignored.
-                if not (message := self._read(ranks[0])) or ("stop" in message and message["epoch"] == self.epoch):
+                if not (message := self._read(ranks[0])) or (
+                    "stop" in message and message["epoch"] == self.epoch
+                ):
                     self.mark_broken()
         return self._is_evicted
 
     def leave_group(self) -> None:
-        """Announces a clean exit: the others may finish the collectives that this rank has finished, but no later one."""
+        """Announces a clean exit: the others may finish the collectives that this rank has
+        finished, but no later one.
+        """
         self.announce({"leave": True})
 
     def send_heartbeat(self) -> None:
@@ -135,10 +166,13 @@ class ElasticMesh(Mesh):
             self._wakeup_writer.send(b"!")  # wakes the other threads
 
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
-        """Agrees on the ranks that continue; all of them must call it. For the arguments see `Membership.reconfigure`.
+        """Agrees on the ranks that continue.
+
+        All of them must call it. For the arguments see `Membership.reconfigure`.
 
         Returns:
-            The `state` of each mesh rank. Joining workers come last, with None, so that the first rank has state to send them.
+            The `state` of each mesh rank. Joining workers come last, with None, so that the first
+            rank has state to send them.
 
         Raises:
             EvictedError: If the others continue without this rank.
@@ -151,9 +185,17 @@ class ElasticMesh(Mesh):
         membership = None
         while membership is None:
             if self._is_evicted:
-                raise EvictedError(f"The other ranks continue without rank {self.rank}, which was unreachable or too slow.")
+                raise EvictedError(
+                    f"The other ranks continue without rank {self.rank}, which was unreachable or "
+                    "too slow."
+                )
             leader = min([self.rank, *self._watched])
-            report = {"state": state, "epoch": self.epoch, "channel": self._next_channel, "ended": sorted(self._ended)}
+            report = {
+                "state": state,
+                "epoch": self.epoch,
+                "channel": self._next_channel,
+                "ended": sorted(self._ended),
+            }
             report["joining"] = dict(self.join_requests.ready) if admits else None
             membership = self._lead(report) if leader == self.rank else self._follow(leader, report)
         self.join_requests.admit(membership["joining"], membership)
@@ -164,7 +206,8 @@ class ElasticMesh(Mesh):
         end_s = time.monotonic() + self.patience_s
         while missing := self._watched.keys() - self._reports.keys():
             ranks = readable({rank: self._watched[rank] for rank in missing}, _POLL_MS)
-            if not ranks and time.monotonic() > end_s:  # with unread messages, this rank may be the late one
+            # With unread messages, this rank may be the late one.
+            if not ranks and time.monotonic() > end_s:
                 self._evict_stragglers(missing)
             for rank in ranks:
                 if "busy" in self._read(rank):
@@ -180,10 +223,22 @@ class ElasticMesh(Mesh):
             self._send(found, {"out": True})
             raise
         candidates = [each["joining"] for each in found.values()]
-        joining = {} if None in candidates else {rank: address for each in candidates for rank, address in each.items()}
-        membership: Message = {name: 1 + max(each[name] for each in found.values()) for name in ("epoch", "channel")}
-        membership |= {"list": {str(rank): each["state"] for rank, each in found.items()}, "joining": joining}
-        membership["addresses"] = {**{str(rank): self._addresses[rank] for rank in found}, **joining}
+        joining = (
+            {}
+            if None in candidates
+            else {rank: address for each in candidates for rank, address in each.items()}
+        )
+        membership: Message = {
+            name: 1 + max(each[name] for each in found.values()) for name in ("epoch", "channel")
+        }
+        membership |= {
+            "list": {str(rank): each["state"] for rank, each in found.items()},
+            "joining": joining,
+        }
+        membership["addresses"] = {
+            **{str(rank): self._addresses[rank] for rank in found},
+            **joining,
+        }
         self._send(found, membership)
         return membership
 
@@ -195,7 +250,9 @@ class ElasticMesh(Mesh):
         while leader in self._watched and not self._is_evicted:
             if readable({leader: self._watched[leader]}, _POLL_MS):
                 if "list" in (message := self._read(leader)):
-                    self._evict([rank for rank in self._watched if str(rank) not in message["list"]])
+                    self._evict(
+                        [rank for rank in self._watched if str(rank) not in message["list"]]
+                    )
                     return message
                 if "busy" in message:
                     end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
@@ -230,11 +287,15 @@ class ElasticMesh(Mesh):
                 self._ended |= set(new)  # so that they do not count against the quorum
                 self.mark_broken()
                 raise ConnectionError(str(error)) from error
-        states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(map(int, membership["joining"]))
+        states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(
+            map(int, membership["joining"])
+        )
         return dict(sorted(states.items(), key=lambda each: (each[1] is None, each[0])))
 
     def ask(self, name: str) -> str:
-        """Asks the running job for a named value, as a joining worker; blocks until a rank answers."""
+        """Asks the running job for a named value, as a joining worker; blocks until a rank
+        answers.
+        """
         return str(self._request({"ask": name})["answer"])
 
     def enter(self) -> dict[int, object]:
@@ -246,7 +307,9 @@ class ElasticMesh(Mesh):
         """
         membership = self._request({"address": self._addresses[self.rank]})
         try:
-            return self._apply(membership, [int(each) for each in (*membership["list"], *membership["joining"])])
+            return self._apply(
+                membership, [int(each) for each in (*membership["list"], *membership["joining"])]
+            )
         except ConnectionError as error:
             raise EvictedError(f"Rank {self.rank} has joined too late: {error}") from error
 
@@ -269,7 +332,8 @@ class ElasticMesh(Mesh):
 
     def _send(self, ranks: Iterable[int], message: Message) -> None:
         for rank in [rank for rank in ranks if rank in self._watched]:
-            with contextlib.suppress(OSError):  # it counts as lost only once its last messages are read: one may be "out"
+            # It counts as lost only once its last messages are read: one may be "out".
+            with contextlib.suppress(OSError):
                 send_message(self._watched[rank], {"epoch": self.epoch, **message})
 
     def _read(self, rank: int) -> Message:
@@ -278,8 +342,11 @@ class ElasticMesh(Mesh):
             message = receive_message(self._watched[rank])
         except OSError as error:
             _log.info("Rank %d has lost %s: %r", self.rank, self.describe([rank]), error)
-            # An unreachable process may be alive; so may one that has given up on this rank and closed the connection.
-            self._forget(rank, is_ended=error.errno not in _UNREACHABLE and has_ended(self._addresses[rank]))
+            # An unreachable process may be alive; so may one that has given up on this rank and
+            # closed the connection.
+            self._forget(
+                rank, is_ended=error.errno not in _UNREACHABLE and has_ended(self._addresses[rank])
+            )
             return {}
         self._is_evicted |= "out" in message
         if "here" in message:

@@ -1,4 +1,5 @@
-"""The handshake by which both ends of a connection prove that they know the job's key, which may be empty.
+"""The handshake by which both ends of a connection prove that they know the job's key, which may be
+empty.
 
 ```
 client    hello, a                    a and b are random nonces
@@ -28,18 +29,35 @@ def call(connection: socket.socket, hello: bytes, key: bytes) -> bool:
     if not theirs:  # the server has closed the connection
         return False
     connection.sendall(_prove(key, b"1" + hello + mine + theirs))
-    return hmac.compare_digest(connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(key, b"2" + hello + mine + theirs))
+    return hmac.compare_digest(
+        connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(key, b"2" + hello + mine + theirs)
+    )
 
 
 class ServerHandshake:
     """The server's side, one read at a time, for a `hello` of `hello_bytes` that `is_expected`."""
 
-    def __init__(self, connection: socket.socket, key: bytes, hello_bytes: int, is_expected: Callable[[bytes], bool]) -> None:
-        self._connection, self._key, self._hello_bytes, self._is_expected = connection, key, hello_bytes, is_expected
+    def __init__(
+        self,
+        connection: socket.socket,
+        key: bytes,
+        hello_bytes: int,
+        is_expected: Callable[[bytes], bool],
+    ) -> None:
+        self._connection, self._key, self._hello_bytes, self._is_expected = (
+            connection,
+            key,
+            hello_bytes,
+            is_expected,
+        )
         self._received = self._nonce = b""
 
     def advance(self) -> bytes | None:
-        """Reads once; returns `hello` when the client has proved the key, and raises `OSError` if it has failed to."""
+        """Reads once.
+
+        Returns `hello` when the client has proved the key, and raises `OSError` if it has failed
+        to.
+        """
         first = self._hello_bytes + _NONCE_BYTES
         wanted = first + _PROOF_BYTES * bool(self._nonce)
         if not (part := self._connection.recv(wanted - len(self._received))):

@@ -21,13 +21,19 @@ class JoinRequests:
     def __init__(self, accepted: dict[tuple[int, int], socket.socket]) -> None:
         self._accepted = accepted
         self._questions: dict[int, str] = {}
-        self._buffers: weakref.WeakKeyDictionary[socket.socket, bytearray] = weakref.WeakKeyDictionary()
+        self._buffers: weakref.WeakKeyDictionary[socket.socket, bytearray] = (
+            weakref.WeakKeyDictionary()
+        )
         self.ready: dict[str, str] = {}
         """The address of each worker that is ready to be admitted, by its mesh rank."""
 
     def answer(self, known: Mapping[str, str]) -> bool:
         """Answers the questions whose names are in `known`; returns whether a worker is ready."""
-        asking = {rank: connection for (channel, rank), connection in list(self._accepted.items()) if channel == JOIN_CHANNEL}
+        asking = {
+            rank: connection
+            for (channel, rank), connection in list(self._accepted.items())
+            if channel == JOIN_CHANNEL
+        }
         for rank in readable(asking, 0):
             try:
                 self._read(rank, asking[rank])
@@ -47,14 +53,20 @@ class JoinRequests:
 
     def _read(self, rank: int, connection: socket.socket) -> None:
         connection.setblocking(False)
-        while (message := receive_part(connection, self._buffers.setdefault(connection, bytearray()), _MAX_BYTES)) is None:
+        while (
+            message := receive_part(
+                connection, self._buffers.setdefault(connection, bytearray()), _MAX_BYTES
+            )
+        ) is None:
             pass
         if isinstance(address := message.get("address"), str) and _ADDRESS.fullmatch(address):
             self.ready[str(rank)] = address
         elif isinstance(name := message.get("ask"), str):
             self._questions[rank] = name
         else:
-            raise CommunicationError("A request must have an address or a question.", request=message)
+            raise CommunicationError(
+                "A request must have an address or a question.", request=message
+            )
 
     def _send(self, rank: int, message: Message) -> None:
         with contextlib.suppress(OSError):  # the worker has exited, which is noticed later

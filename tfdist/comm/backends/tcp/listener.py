@@ -25,7 +25,8 @@ _POLL_S, _PAUSE_S = 1.0, 0.05
 class Listener:
     """Runs all handshakes concurrently in one thread, so that no client waits for a silent one.
 
-    Beyond `MAX_PENDING` handshakes the oldest is dropped; a rank that this happens to connects again.
+    Beyond `MAX_PENDING` handshakes the oldest is dropped; a rank that this happens to connects
+    again.
 
     Args:
         servers: Listening sockets with the same port.
@@ -45,7 +46,8 @@ class Listener:
         self._servers, self._greet, self._admit = servers, greet, admit
         self.port, self.is_closed = int(servers[0].getsockname()[1]), False
         self.failure: OSError | None = None
-        self._pending: dict[socket.socket, tuple[ServerHandshake, float]] = {}  # with deadlines, the oldest first
+        # With deadlines, the oldest first.
+        self._pending: dict[socket.socket, tuple[ServerHandshake, float]] = {}
         self._selector = selectors.DefaultSelector()
         for server in servers:
             server.setblocking(False)
@@ -71,7 +73,10 @@ class Listener:
                     self._accept(ready)
                 elif ready in self._pending:
                     self._advance(ready)
-            while self._pending and (len(self._pending) > MAX_PENDING or next(iter(self._pending.values()))[1] < time.monotonic()):
+            while self._pending and (
+                len(self._pending) > MAX_PENDING
+                or next(iter(self._pending.values()))[1] < time.monotonic()
+            ):
                 self._release(next(iter(self._pending))).close()
 
     def _accept(self, server: socket.socket) -> None:
@@ -104,46 +109,74 @@ class Listener:
 
 
 def bind(rank: int, addresses: Sequence[str], *, has_key: bool) -> list[socket.socket]:
-    """Listens on a rank's address alone if that is loopback or the job has no key, else on all interfaces."""
+    """Listens on a rank's address alone if that is loopback or the job has no key, else on all
+    interfaces.
+    """
     host, port = split_address(addresses[rank])
     try:
         if _is_loopback(host):
             return [
-                socket.create_server((host, port), family=socket.AF_INET6 if host == "::1" else socket.AF_INET, backlog=_BACKLOG)
+                socket.create_server(
+                    (host, port),
+                    family=socket.AF_INET6 if host == "::1" else socket.AF_INET,
+                    backlog=_BACKLOG,
+                )
             ]
         if not has_key:
-            servers = _bind_named(host, port, is_one_host=all(split_address(each)[0] == host for each in addresses))
+            servers = _bind_named(
+                host, port, is_one_host=all(split_address(each)[0] == host for each in addresses)
+            )
             if rank == 0 or not servers:
                 _log.warning(
-                    "This job has no key, so whoever reaches its ports can pose as a rank: set %s to the same secret for all "
-                    "processes. Rank %d listens on %s.", KEY, rank,
-                    addresses[rank] if servers else f"all interfaces, since {host} resolves to no external address of this host",
+                    "This job has no key, so whoever reaches its ports can pose as a rank: set "
+                    "%s to the same secret for all processes. Rank %d listens on %s.", KEY, rank,
+                    addresses[rank] if servers else (
+                        f"all interfaces, since {host} resolves to no external address of this "
+                        "host"
+),
                 )  # fmt: skip
             if servers:
                 return servers
         if socket.has_dualstack_ipv6():
-            return [socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG)]
+            return [
+                socket.create_server(
+                    ("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG
+                )
+            ]
         return [socket.create_server(("", port), backlog=_BACKLOG)]
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise
-        raise OSError(error.errno, f"Another program is using this rank's port. Received: {addresses[rank]}") from error
+        raise OSError(
+            error.errno, f"Another program is using this rank's port. Received: {addresses[rank]}"
+        ) from error
 
 
 def _bind_named(host: str, port: int, *, is_one_host: bool) -> list[socket.socket]:
-    """Listens on each address of a name; on none if the name does not tell where other hosts will connect."""
+    """Listens on each address of a name; on none if the name does not tell where other hosts will
+    connect.
+    """
     try:
-        found = {address: family for family, *_, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
+        found = {
+            address: family
+            for family, *_, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        }
     except socket.gaierror:  # Kubernetes publishes a pod's name only once it is ready
         return []
-    if not is_one_host and any(_is_loopback(str(address[0])) for address in found):  # Debian maps its own name to 127.0.1.1
+    # Debian maps its own name to 127.0.1.1.
+    if not is_one_host and any(_is_loopback(str(address[0])) for address in found):
         return []
     servers = []
     with contextlib.ExitStack() as opened:
         for address, family in found.items():
             try:
-                servers.append(opened.enter_context(socket.create_server(address, family=family, backlog=_BACKLOG)))
-            except OSError as error:  # the address of a Kubernetes service or of a NAT gateway is on no interface
+                servers.append(
+                    opened.enter_context(
+                        socket.create_server(address, family=family, backlog=_BACKLOG)
+                    )
+                )
+            # The address of a Kubernetes service or of a NAT gateway is on no interface.
+            except OSError as error:
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL):
                     raise
         opened.pop_all()

@@ -19,7 +19,9 @@ class TcpMailbox:
             send_message(self._connections[rank], message)
 
     def receive(self) -> Iterator[tuple[int, Message]]:
-        while ranks := readable({rank: each for rank, each in self._connections.items() if each.fileno() >= 0}, 0):
+        while ranks := readable(
+            {rank: each for rank, each in self._connections.items() if each.fileno() >= 0}, 0
+        ):
             for rank in ranks:
                 try:
                     if message := receive_part(self._connections[rank], self._buffers[rank]):

@@ -1,4 +1,6 @@
-"""A full mesh of TCP connections between the ranks of a job, each authenticated both ways by the job's shared secret."""
+"""A full mesh of TCP connections between the ranks of a job, each authenticated both ways by the
+job's shared secret.
+"""
 
 import contextlib
 import math
@@ -31,7 +33,8 @@ class Mesh:
     channel 1, 2    one for each `open`, which all ranks call in the same order
     ```
 
-    A rank connects to lower ranks while a thread accepts higher ones, so ranks may start in any order.
+    A rank connects to lower ranks while a thread accepts higher ones, so ranks may start in any
+    order.
 
     Args:
         rank: This process's rank, from 0.
@@ -49,15 +52,22 @@ class Mesh:
     patience_s = math.inf
     pause_s = 0.05
 
-    def __init__(self, rank: int, addresses: Sequence[str], timeout_s: float, key: str = "") -> None:
+    def __init__(
+        self, rank: int, addresses: Sequence[str], timeout_s: float, key: str = ""
+    ) -> None:
         self.rank, self.size = rank, len(addresses)
         self._addresses = dict(enumerate(addresses))
-        self._job, self._secret = zlib.crc32(" ".join(addresses).encode()), (secret(os.environ) or key).encode()
+        self._job, self._secret = (
+            zlib.crc32(" ".join(addresses).encode()),
+            (secret(os.environ) or key).encode(),
+        )
         self._next_channel = 0
         self._accepted: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
         _raise_file_limit()
-        self._listener = Listener(bind(rank, addresses, has_key=bool(self._secret)), self._greet, self._admit)
+        self._listener = Listener(
+            bind(rank, addresses, has_key=bool(self._secret)), self._greet, self._admit
+        )
         self._watched: dict[int, socket.socket] = {}
         try:
             self._watched = self._rendezvous(timeout_s)
@@ -69,14 +79,20 @@ class Mesh:
         """Opens the connections that detect lost ranks."""
         return self.open(range(self.size), timeout_s)
 
-    def open(self, ranks: Iterable[int], timeout_s: float = float("inf")) -> dict[int, socket.socket]:
+    def open(
+        self, ranks: Iterable[int], timeout_s: float = float("inf")
+    ) -> dict[int, socket.socket]:
         """Opens the next channel to some ranks; all other ranks call it too.
 
         Raises:
             TimeoutError: If a rank does not connect in time.
             ConnectionError: If a rank has died.
         """
-        channel, wanted, end_s = self._next_channel, set(ranks) - {self.rank}, time.monotonic() + timeout_s
+        channel, wanted, end_s = (
+            self._next_channel,
+            set(ranks) - {self.rank},
+            time.monotonic() + timeout_s,
+        )
         found: dict[int, socket.socket] = {}
         seen: set[int] = set()
         while True:
@@ -93,14 +109,18 @@ class Mesh:
             if time.monotonic() > end_s:
                 # Ranks that connected and left again have timed out too, and are not to blame.
                 raise TimeoutError(
-                    f"All processes must start within {timeout_s:g} s (TFDIST_START_TIMEOUT_S), and firewalls must allow their "
-                    f"ports. Received by rank {self.rank}: nothing from {self.describe(wanted - seen or missing)}."
+                    f"All processes must start within {timeout_s:g} s (TFDIST_START_TIMEOUT_S), "
+                    f"and firewalls must allow their ports. Received by rank {self.rank}: nothing "
+                    f"from {self.describe(wanted - seen or missing)}."
                 )
             self.check_peers(missing)
             time.sleep(self.pause_s)
 
     def reserve_channel(self) -> int:
-        """Takes the number of the next channel without opening it; all ranks call it, and get the same."""
+        """Takes the number of the next channel without opening it.
+
+        All ranks call it, and get the same.
+        """
         self._next_channel += 1
         return self._next_channel - 1
 
@@ -138,12 +158,18 @@ class Mesh:
 
     def own_address(self) -> str:
         """This host's address as remote ranks know it; local ranks may know another one."""
-        found = [connection.getsockname()[0].removeprefix("::ffff:") for connection in self._watched.values()]
+        found = [
+            connection.getsockname()[0].removeprefix("::ffff:")
+            for connection in self._watched.values()
+        ]
         return next((address for address in found if not address.startswith("127.")), "127.0.0.1")
 
     def hosts(self) -> set[str]:
         """The addresses of all ranks, as this one reaches them."""
-        return {self.own_address(), *(each.getpeername()[0].removeprefix("::ffff:") for each in self._watched.values())}
+        return {
+            self.own_address(),
+            *(each.getpeername()[0].removeprefix("::ffff:") for each in self._watched.values()),
+        }
 
     def own_port(self) -> int:
         """The port on which this process listens."""
@@ -156,7 +182,9 @@ class Mesh:
     def _connect(self, rank: int, channel: int) -> socket.socket | None:
         """Connects to a rank; None if it is not listening, or fails the handshake."""
         try:
-            connection = socket.create_connection(split_address(self._addresses[rank]), timeout=_CONNECT_S)
+            connection = socket.create_connection(
+                split_address(self._addresses[rank]), timeout=_CONNECT_S
+            )
         except OSError as error:
             if error.errno in NO_FILES_LEFT:
                 raise
@@ -173,7 +201,8 @@ class Mesh:
 
     def _is_expected(self, hello: bytes) -> bool:
         magic, job, channel, _ = _HELLO.unpack(hello)
-        # A restarted rank asks for channels that are used up, and must wait until the others restart too.
+        # A restarted rank asks for channels that are used up, and must wait until the others
+        # restart too.
         return bool((magic, job) == (_MAGIC, self._job) and channel >= self._next_channel)
 
     def _admit(self, connection: socket.socket, hello: bytes) -> None:
@@ -203,7 +232,8 @@ def _configure(connection: socket.socket) -> socket.socket:
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    set_options(connection, TCP_KEEPIDLE=5, TCP_KEEPINTVL=5, TCP_KEEPCNT=4)  # seconds, and a number of probes
+    # Seconds, and a number of probes.
+    set_options(connection, TCP_KEEPIDLE=5, TCP_KEEPINTVL=5, TCP_KEEPCNT=4)
     return connection
 
 

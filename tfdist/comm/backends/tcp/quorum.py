@@ -14,21 +14,25 @@ class EvictedError(RuntimeError):
 
 
 def check_quorum(reachable: Collection[int], lost: Collection[int]) -> None:
-    """Raises `EvictedError` unless `reachable` is the larger side or, of equal sides, has the lowest rank.
+    """Raises `EvictedError` unless `reachable` is the larger side or, of equal sides, has the
+    lowest rank.
 
     The `lost` ranks are those that are unreachable but not known to have exited.
     """
     if (len(reachable), -min(reachable)) < (len(lost), -min(lost, default=0)):
         names = [", ".join(map(str, sorted(ranks))) for ranks in (reachable, lost)]
         raise EvictedError(
-            f"The network is partitioned, and this side has no quorum: rank {names[0]} cannot reach rank {names[1]}."
+            f"The network is partitioned, and this side has no quorum: rank {names[0]} cannot "
+            f"reach rank {names[1]}."
         )
 
 
 def has_ended(address: str) -> bool:
-    """Whether the process that listened at an address has exited, which only a refusal by its host proves.
+    """Whether the process that listened at an address has exited, which only a refusal by its host
+    proves.
 
-    A broken connection does not: after a network partition, living ranks reset each other's connections too.
+    A broken connection does not: after a network partition, living ranks reset each other's
+    connections too.
     """
     for _ in range(_ATTEMPTS):
         try:

@@ -28,9 +28,12 @@ class TcpTransport(Transport):
         interrupt: Ends its waits.
     """
 
-    awake_s = 0.0  # how long to poll before sleeping, since waking up takes as long as a short message
+    # How long to poll before sleeping, since waking up takes as long as a short message.
+    awake_s = 0.0
 
-    def __init__(self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None) -> None:
+    def __init__(
+        self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
+    ) -> None:
         self._mesh, self._progress_s, self._interrupt = mesh, 0.0, interrupt or Interrupt()
         self._links: dict[int, _Link] = {}
         self.connect(range(mesh.size) if ranks is None else ranks)
@@ -42,7 +45,9 @@ class TcpTransport(Transport):
         self._ranks = list(ranks)
         self.rank, self.size = self._ranks.index(self._mesh.rank), len(self._ranks)
         opened = self._mesh.open(self._ranks)
-        self._links = {self._ranks.index(rank): _Link(self._mesh, rank, each) for rank, each in opened.items()}
+        self._links = {
+            self._ranks.index(rank): _Link(self._mesh, rank, each) for rank, each in opened.items()
+        }
 
     def send(self, view: np.ndarray, destination: int) -> Request:
         link, request = self._links[destination], Request(view)
@@ -62,7 +67,11 @@ class TcpTransport(Transport):
     def wait_some(self, requests: list[Request | None]) -> list[int]:
         self._progress_s = time.monotonic()
         while True:
-            if done := [index for index, request in enumerate(requests) if request is not None and not request.left]:
+            if done := [
+                index
+                for index, request in enumerate(requests)
+                if request is not None and not request.left
+            ]:
                 for index in done:
                     requests[index] = None
                 return done
@@ -125,11 +134,15 @@ class _Link:
             pass
 
     def receive(self) -> None:
-        """Receives what is available, up to the end of one message, for which the caller may be waiting."""
+        """Receives what is available, up to the end of one message, for which the caller may be
+        waiting.
+        """
         if self.incoming:
             self._transfer(self.incoming, self.connection.recv_into)
 
-    def _transfer(self, waiting: collections.deque[Request], move: Callable[[memoryview], int]) -> bool:
+    def _transfer(
+        self, waiting: collections.deque[Request], move: Callable[[memoryview], int]
+    ) -> bool:
         """Advances the first request without blocking; returns whether it is complete."""
         request = waiting[0]
         while request.left:
@@ -147,4 +160,6 @@ class _Link:
 
     def _broken(self, reason: str) -> ConnectionError:
         self._mesh.mark_broken()
-        return CommunicationError(f"The connection to {self._mesh.describe([self._rank])} is broken: {reason}.")
+        return CommunicationError(
+            f"The connection to {self._mesh.describe([self._rank])} is broken: {reason}."
+        )
